@@ -1,4 +1,4 @@
-//! Measures how long this member's disk, process and links make it wait.
+//! Measures the delays that this member's disk, process and network links cause.
 //!
 //! The node records each delay at every tick, and keeps the longest one of each second as a
 //! *sample*. It publishes the summary of the samples as [`Delays`], from which the service explains
@@ -19,7 +19,8 @@ use crate::timer::Tick;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The samples cover the time between two lines about slow requests, and the wait before a line.
+/// The number of samples to keep. They cover the interval between two log messages about slow
+/// requests, plus the wait before such a message.
 const SAMPLES_MAX: usize = 12;
 
 /// The median of a link covers only this many samples, so that it shows a slow link within 5 s.
@@ -37,7 +38,8 @@ pub struct DelayMeter {
 }
 
 impl DelayMeter {
-    /// Records a tick that was due `interval` after the previous one.
+    /// Records how late this tick is, as a pause of the process. The tick was due `interval` after
+    /// the previous one.
     pub fn record_tick(&mut self, interval: Duration) {
         let now = Instant::now();
         let previous = self.last_tick.replace(now).unwrap_or(now);
@@ -57,12 +59,12 @@ impl DelayMeter {
         }
     }
 
-    /// Records how long this leader's entries have waited for each follower.
+    /// Records how long this leader's entries have waited for each follower's acknowledgement.
     pub fn record_acknowledgements(&mut self, core: &Core, table: &PeerTable, now: Tick) {
         let voters = &core.configuration().voters;
         self.acknowledgements.retain(|id, _| core.is_leader() && voters.contains(id));
         for &id in voters.iter().filter(|id| core.is_leader() && **id != core.status().id) {
-            // The wait for a follower that drops entries says nothing about its link.
+            // Skip a follower that drops entries, because its delay says nothing about its link.
             let health = table.get(id).health;
             let accepts_entries = table.is_reachable(id, now) && !health.is_full && !health.has_apply_backlog;
             let follower = self.acknowledgements.entry(id).or_default();
@@ -73,7 +75,7 @@ impl DelayMeter {
         }
     }
 
-    /// Completes the samples once per second, and then returns their new summary.
+    /// Completes the current samples once per second, and then returns the updated summary.
     pub fn sample_if_due(&mut self) -> Option<Delays> {
         if self.sample_began.get_or_insert_with(Instant::now).elapsed() < SAMPLE_INTERVAL {
             return None;
@@ -108,8 +110,10 @@ impl RoundTrips {
     }
 }
 
-/// The waits for one follower's acknowledgements. One entry is timed at a time, from the first tick
-/// after it was appended. So a wait is too short by up to two ticks, and never too long.
+/// Measures how long one follower takes to acknowledge entries.
+///
+/// One entry is timed at a time, starting at the first tick after the entry was appended. So a
+/// measurement can be up to two ticks too short, but is never too long.
 #[derive(Default)]
 struct Acknowledgements {
     series: Series,
@@ -134,7 +138,7 @@ impl Acknowledgements {
 #[derive(Default)]
 struct Series {
     current: Option<u64>,
-    /// The newest comes first.
+    /// The completed samples, newest first.
     samples: VecDeque<Option<u64>>,
 }
 

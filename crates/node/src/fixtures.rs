@@ -1,4 +1,4 @@
-//! What the unit tests of the node's parts share. `tests/` has the tests of a whole node.
+//! Shared fixtures for the unit tests of the node's parts. `tests/` has the tests of a whole node.
 
 use std::sync::Arc;
 
@@ -51,7 +51,7 @@ pub fn replicate_write(core: &mut Core, followers: &[u64]) -> u64 {
     index
 }
 
-/// Runs iterations until nothing is left to do. These members agree to everything.
+/// Runs iterations until nothing is left to do. The members in `others` accept every request.
 pub fn settle(core: &mut Core, others: &[u64]) {
     loop {
         let Effects { disk_writes, messages, .. } = core.handle_ready();

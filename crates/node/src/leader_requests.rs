@@ -3,12 +3,16 @@
 //!
 //! 1. A follower sends its client's request to the leader.
 //! 2. The leader confirms with a quorum that it still leads, as for a read. If the leader and that
-//!    follower are a quorum, the follower's check of the term in step 4 replaces this round.
-//! 3. The leader's service gets the request, with the committed entries that it has not applied.
-//! 4. The follower accepts the response only if it comes from the leader of its own term.
+//!    follower form a quorum, the leader skips this round, because the follower checks the term in
+//!    step 4.
+//! 3. The leader passes the request to its service, together with the committed entries that the
+//!    service has not applied yet.
+//! 4. The follower accepts the response only if it comes from the leader of the follower's current
+//!    term.
 //!
-//! Unlike a read, a request counts only at the member that has confirmed it, in the same term.
-//! After a change of leader, it starts again. So the service may see a request more than once.
+//! Unlike a read index, a confirmation is valid only at the leader that obtained it, and only in
+//! that term. After a change of leader, the request starts again at step 1. So the service may see
+//! a request more than once.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::pending;
@@ -29,25 +33,29 @@ use crate::formats::forward::Forward;
 use crate::reads::Reads;
 use crate::timer::Tick;
 
-/// The limit for this member's own requests, which are rejected as busy beyond it. The same limit
-/// applies to those that it serves: the leader ignores further ones, which are sent again.
+/// Maximum number of this member's own requests. Further requests are rejected as busy.
+///
+/// The same limit applies to the requests that a leader serves. The leader ignores further
+/// requests, and their senders retry them.
 const REQUESTS_MAX: usize = 65_536;
 
-/// The requests of this member's clients, and those that it serves as the leader.
+/// The leader requests of this member's clients, and the requests that this member serves as the
+/// leader.
 pub struct LeaderRequests {
     /// The minimum election timeout, after which an unanswered request is sent again.
     timeout_ticks: u64,
     own: BTreeMap<u64, OwnRequest>,
-    /// Starts at the boot number, a time in microseconds, so that no restart reuses a number.
+    /// The number of the last own request. It starts at the boot number, which is a time in
+    /// microseconds, so that no request number is reused after a restart.
     last_number: u64,
     /// The numbers of the own requests to send in the next iteration.
     unsent: Vec<u64>,
 
     unconfirmed: Vec<Unconfirmed>,
     pub service: Arc<LeaderChannel>,
-    /// The index up to which the service has been told of the committed entries.
+    /// The index up to which the committed entries have been passed to the service with a request.
     reported: u64,
-    /// The followers' requests that the service has, oldest first.
+    /// The followers' requests that wait for the service's response, oldest first.
     in_service: VecDeque<InService>,
     /// The messages for this iteration to send.
     pub outbox: Vec<Message>,
@@ -64,7 +72,8 @@ struct Unconfirmed {
     from: MemberId,
     number: u64,
     body: Bytes,
-    /// The number of the read-index request that confirms it, or 0 if it needs none.
+    /// The number of the read-index request that confirms the leadership for this request, or 0 if
+    /// no confirmation is needed.
     confirmation: u64,
 }
 
@@ -119,7 +128,8 @@ impl LeaderRequests {
         }
     }
 
-    /// Begins to confirm a request. Only a leader does: the sender repeats it to the next one.
+    /// Starts to confirm this member's leadership for a request. A member that is not the leader
+    /// ignores the request, and the sender retries it with the next leader.
     pub fn on_request(&mut self, from: MemberId, number: u64, body: Bytes, core: &Core, reads: &mut Reads) {
         if core.is_leader() && self.unconfirmed.len() + self.in_service.len() < REQUESTS_MAX {
             let confirmation = if core.is_confirmed_by(from) { 0 } else { reads.confirm_leadership() };
@@ -145,8 +155,8 @@ impl LeaderRequests {
                 self.in_service.push_back(InService { from, number, term: status.term, response });
                 reply
             };
-            // If the service is so far behind that the entries have left memory, it gets no
-            // request.
+            // If the service is so far behind that its unapplied entries are no longer in memory,
+            // the request is dropped.
             if let Some(unapplied) = core.committed_payloads_after(self.reported.max(applied))
                 && self.service.send(status.term, LeaderRequest { body, unapplied, reply })
             {
@@ -163,7 +173,7 @@ impl LeaderRequests {
         self.respond_to_oldest(body, own_id);
     }
 
-    /// Queues all responses that the service has given.
+    /// Queues the responses that the service has already given, without waiting for more.
     pub fn forward_finished_responses(&mut self, own_id: MemberId) {
         while let Some(request) = self.in_service.front_mut() {
             match request.response.try_recv() {
@@ -191,7 +201,7 @@ impl LeaderRequests {
         }
     }
 
-    /// Drops what this member has served as the leader, and sends its own requests again.
+    /// Drops the requests that this member was serving as the leader, and resends its own requests.
     pub fn leader_changed(&mut self) {
         self.unconfirmed.clear();
         self.in_service.clear();
@@ -199,7 +209,8 @@ impl LeaderRequests {
         self.unsent = self.own.keys().copied().collect();
     }
 
-    /// Fails the requests that have reached their deadline, and repeats those that may be lost.
+    /// Fails the requests that have reached their deadline, and retries those that may have been
+    /// lost.
     pub fn tick(&mut self, now: Tick) {
         for (_, request) in self.own.extract_if(.., |_, request| request.deadline <= now) {
             let was_sent = request.sent_at.is_some();

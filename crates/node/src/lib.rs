@@ -102,7 +102,7 @@ pub struct Node<A> {
     /// The tick at which shutdown completes, even if the leadership transfer has not.
     stop_by: Option<Tick>,
 
-    // Raft, and the four ways in and out.
+    // The raft core, and its four interfaces: to the clients, the peers, the disk and the service.
     core: Core,
     requests: Requests<A>,
     network: Network,
@@ -137,7 +137,8 @@ impl<A: Send + 'static> Node<A> {
             if self.has_stopped() || until(self) {
                 return Ok(());
             }
-            // Clients can keep the disk and the network ready, so the rare events come first.
+            // The branches are polled in order. Under client load, disk and network events may
+            // always be ready, so the rare events come first to avoid starvation.
             tokio::select! {
                 biased;
                 () = &mut stop_requested, if self.stop_by.is_none() => self.begin_stop(),

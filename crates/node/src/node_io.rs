@@ -21,7 +21,7 @@ use crate::Rules;
 /// The node's connections to the clients, its peers, the disk and the service.
 pub struct NodeIo<A> {
     pub propose_channel: ProposeReceiver<A>,
-    /// Whether clients wait for changes of this member's state. The handles set it.
+    /// Whether any client is watching this member's state for changes. The handles set this flag.
     pub has_watchers: Arc<AtomicBool>,
     pub leadership: watch::Sender<Leadership>,
 

@@ -1,20 +1,22 @@
 //! Linearizable reads that wait until this node has applied everything committed before them.
 //!
 //! The node asks the leader for its commit index. One read-index request serves all reads that
-//! arrived before it. Each request has a unique context, or a delayed response could release newer
-//! reads too early.
+//! arrived before the request was sent. Each request has a unique context, because a delayed
+//! response could otherwise release newer reads too early.
 //!
-//! Reads that arrive while a request is open share the next one. It is sent when the response
-//! arrives, or after 2 ms. So a fast network carries few requests, and on a slow one, a read does
-//! not wait for the round trip of another. Once the oldest open request is older than 16 ms, the
-//! wait is an eighth of its age. That leaves about eight requests in flight at any round trip.
+//! A request is *open* until its response arrives. Reads that arrive while a request is open share
+//! the next request, which is sent when the response arrives, or after 2 ms. So a fast network
+//! carries few requests, and on a slow network, a read does not wait for the whole round trip of an
+//! earlier read. Once the oldest open request is older than 16 ms, the wait grows to an eighth of
+//! that request's age. About eight requests are then in flight, however long the round trip is.
 //!
-//! An open stream loses no message, so a repeat would only add to the congestion that delays the
-//! response. The node repeats a request if the leader changes, if a stream to or from the leader
-//! breaks or opens, and otherwise after an election timeout.
+//! An open stream loses no message, so an early retry would only add to the congestion that delays
+//! the response. The node retries a request if the leader changes, if a stream to or from the
+//! leader breaks or opens, and otherwise after an election timeout.
 //!
-//! While responses arrive within those 2 ms, a leader is *thrifty*: it asks only a quorum to
-//! confirm its leadership. It asks all followers again if that takes 2 ms, and on each tick.
+//! While responses arrive within 2 ms, a leader is *thrifty*: it asks only a quorum to confirm its
+//! leadership. The leader asks all followers again if a confirmation takes 2 ms or longer, and for
+//! the first request in each tick.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -38,7 +40,8 @@ const READS_MAX: usize = 65_536;
 /// otherwise never make a thrifty request.
 const WAIT_MILLIS_MAX: Threshold<u64> = Threshold { normal: 2, tiny: 5 };
 
-/// If responses are slow, new reads wait for the age of the oldest open request, divided by this.
+/// The target number of requests per round trip on a slow network. New reads wait for the age of
+/// the oldest open request, divided by this number.
 const REQUESTS_PER_ROUND_TRIP: u32 = 8;
 
 /// The pending reads, in arrival order. Deadlines and `now` are in ticks.
@@ -54,12 +57,14 @@ pub struct Reads {
     last_request: u64,
     /// The newest request whose response has arrived.
     last_answered: u64,
-    /// The request that confirms the leader requests, or 0. See [`Reads::confirm_leadership`].
+    /// The number of the read-index request for which leader requests wait, or 0. See
+    /// [`Reads::confirm_leadership`].
     awaited: u64,
     /// The last request, unless the leader has changed since.
     sent: Option<SentRequest>,
-    /// When the open requests were sent, oldest first. Their intervals grow with the age of the
-    /// first one until a repeat clears them, so there are rarely more than 100.
+    /// The send times of the open requests, oldest first. There are rarely more than 100, because
+    /// the interval between requests grows with the age of the oldest one, and a retry clears the
+    /// list.
     open: VecDeque<Instant>,
     timer: Timer,
     confirmed: VecDeque<Confirmed>,
@@ -80,7 +85,7 @@ struct SentRequest {
     /// Whether the next request waits for this one, at most until `lost_at`.
     blocks_next: bool,
     is_thrifty: bool,
-    /// Whether the response has arrived within [`WAIT_MILLIS_MAX`].
+    /// Whether the response arrived within [`WAIT_MILLIS_MAX`].
     was_quick: bool,
 }
 
@@ -111,8 +116,11 @@ impl Reads {
         self.waiting.push_back(PendingRead { reply, deadline, request: self.last_request + 1 });
     }
 
-    /// Makes this leader confirm its leadership, and returns the number of that request. Its
-    /// response proves nothing after a change of leader, because the new one may have sent it.
+    /// Schedules a read-index request to confirm this member's leadership, and returns the number
+    /// of that request.
+    ///
+    /// After a change of leader, the response confirms nothing, because the new leader may have
+    /// sent it.
     pub fn confirm_leadership(&mut self) -> u64 {
         self.awaited = self.last_request + 1;
         self.awaited
@@ -159,7 +167,7 @@ impl Reads {
         self.next_request(now).is_some()
     }
 
-    /// Waits until new reads may have waited long enough.
+    /// Waits until the next request may be due, even though the open request has no response yet.
     pub async fn due(&mut self) {
         self.timer.expired().await;
     }
@@ -217,7 +225,7 @@ impl Reads {
             sent.blocks_next = false;
             sent.was_quick = sent_at.elapsed() < Duration::from_millis(WAIT_MILLIS_MAX.get());
         }
-        // The response also stands for all earlier requests.
+        // The response also answers all earlier requests.
         let later_requests = (self.last_request - counter) as usize;
         self.open.drain(..self.open.len().saturating_sub(later_requests));
         self.last_answered = self.last_answered.max(counter);
@@ -237,8 +245,8 @@ impl Reads {
         self.awaited = 0;
     }
 
-    /// Repeats the open request on the next tick, because it or its response may be lost. An
-    /// immediate repeat could be lost and reported again, in a busy loop.
+    /// Retries the open request on the next tick, because the request or its response may have been
+    /// lost. An immediate retry could be reported as lost again, which would cause a busy loop.
     pub fn messages_lost(&mut self, now: Tick) {
         if let Some(sent) = &mut self.sent {
             sent.lost_at = sent.lost_at.min(now + 1);

@@ -1,11 +1,12 @@
-//! A sliding window over a log index, which tells where that index was some ticks ago.
+//! A sliding window of samples of a log index, which gives the value of that index at recent ticks.
 
 use std::collections::VecDeque;
 
 /// One sample of a log index per tick.
 pub struct RecentIndexes {
     window_ticks: usize,
-    /// Oldest first. A full window has a sample at both of its ends.
+    /// The samples, oldest first. A full window has `window_ticks + 1` samples, because it includes
+    /// both ends.
     samples: VecDeque<u64>,
 }
 
@@ -32,7 +33,7 @@ impl RecentIndexes {
         self.samples.front().copied().unwrap_or(0)
     }
 
-    /// Returns for how many of the last ticks the samples have been above `index`.
+    /// Returns the number of consecutive recent samples that are greater than `index`.
     pub fn ticks_above(&self, index: u64) -> u64 {
         self.samples.iter().rev().take_while(|sample| **sample > index).count() as u64
     }

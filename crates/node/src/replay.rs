@@ -40,7 +40,7 @@ pub struct Replay {
     snapshot_bytes: u64,
     /// Index of the last entry compacted on disk.
     log_base: u64,
-    /// The entries so far, of which only the tail is in memory.
+    /// The entries replayed so far. Only their tail stays in memory.
     kept: MemoryLog,
     /// The position of the last applied entry.
     applied: LogPosition,
@@ -168,7 +168,7 @@ impl Replay {
     ///
     /// # Errors
     ///
-    /// Fails if its peers could not reach them.
+    /// Fails if this member's peers could not reach these URLs.
     pub fn advertise(&mut self, urls: &[PeerUrl]) -> Result<(), Conflict> {
         self.members.advertise(urls)
     }

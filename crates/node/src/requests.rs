@@ -24,8 +24,8 @@ pub struct Requests<A> {
 }
 
 impl<A> Requests<A> {
-    /// Waits for a new request. Returns `None` instead if the next iteration has work to do for the
-    /// waiting ones.
+    /// Waits for a new request. Returns `None` instead if a waiting request needs an iteration: a
+    /// timer has expired, or the service has answered a leader request.
     pub async fn next(&mut self, own_id: MemberId) -> Option<Request<A>> {
         tokio::select! {
             biased;
@@ -38,7 +38,8 @@ impl<A> Requests<A> {
 
     /// Returns the deadline of a request that arrives now.
     pub fn deadline(&self, now: Tick) -> Tick {
-        // The current tick has partly passed. Without the 1, a request could time out too early.
+        // The current tick has partly passed. Without the extra tick, a request could time out too
+        // early.
         now + self.timeout_ticks + 1
     }
 
@@ -48,13 +49,14 @@ impl<A> Requests<A> {
         messages.append(&mut self.leader_requests.outbox);
     }
 
-    /// Repeats the requests to the leader, because they or their responses may be lost.
+    /// Retries the requests to the leader, because the requests or their responses may have been
+    /// lost.
     pub fn messages_lost(&mut self, now: Tick) {
         self.proposals.retry_forwards(now);
         self.reads.messages_lost(now);
     }
 
-    /// Repeats the requests with a new leader.
+    /// Retries the pending requests after a change of leader.
     pub fn leader_changed(&mut self, leader: Option<MemberId>) {
         self.proposals.leader_changed(leader);
         self.leader_requests.leader_changed();
@@ -63,8 +65,8 @@ impl<A> Requests<A> {
         }
     }
 
-    /// Fails the requests that have reached their deadline. `why` is the reason for the writes that
-    /// were never proposed.
+    /// Fails the requests that have reached their deadline. `why` is the reason reported for the
+    /// writes that reached no log.
     pub fn expire(&mut self, core: &Core, now: Tick, why: Rejection, metrics: &Metrics) {
         self.leader_requests.tick(now);
         self.proposals.expire(core, now, why);

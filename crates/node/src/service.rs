@@ -18,7 +18,7 @@ use crate::membership::members::Members;
 use crate::membership::peer_table::PeerTable;
 use crate::{Rules, Stopped};
 
-/// The commit channel, and all else that the node and the service tell each other.
+/// The commit channel, and the other state that the node shares with the service.
 pub struct Service<A> {
     pub commits: Commits<A>,
     pub hung: HungService,
@@ -30,10 +30,11 @@ pub struct Service<A> {
 }
 
 impl<A> Service<A> {
-    /// Checks whether the service has advanced. `waiting_request` is the number of the oldest
-    /// leader request that it has not taken yet.
+    /// Checks whether the service is making progress. `waiting_request` is the number of the oldest
+    /// leader request that the service has not taken yet.
     pub fn tick(&mut self, checks: &StateChecks, waiting_request: Option<u64>, table: &PeerTable) {
-        // The commit channel counts only whole batches, which may be long.
+        // Also use the service's own applied index. The commit channel counts only whole batches,
+        // and a batch may take long to apply.
         let applied = checks.applied().max(self.commits.applied());
         self.hung.tick(ServiceProgress {
             pulses: checks.pulses.load(Ordering::Relaxed),

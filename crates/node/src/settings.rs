@@ -23,8 +23,8 @@ pub struct Settings {
     pub reserve_bytes: u64,
     /// Maximum size of the entries in one message, unless a single entry is larger.
     pub message_bytes_max: u64,
-    /// Whether this member leads only if no other voter has a higher priority. It also campaigns
-    /// late.
+    /// Whether this member leads only if no other voter has a higher priority. Such a member also
+    /// campaigns later than the other voters.
     pub is_last_resort: bool,
     /// How often the member verifies its memory and its files.
     pub verify_interval: Duration,
@@ -33,10 +33,11 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Returns how long to wait for the other members' part of a status, instead of `default`.
+    /// Returns how long a status request waits for the other members: `default`, scaled by the
+    /// election timeout.
     ///
-    /// The wait grows with the election timeout, for distant members. But it at most doubles,
-    /// because a client must get the status in time even if a member is frozen.
+    /// The wait grows with the election timeout, to allow for distant members. It is at most twice
+    /// `default`, because a client must get the status in time even if a member is frozen.
     pub(crate) fn status_timeout(&self, default: Duration) -> Duration {
         default.mul_f64(self.election_timeout().as_secs_f64().clamp(1.0, 2.0))
     }

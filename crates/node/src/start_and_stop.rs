@@ -163,7 +163,8 @@ impl<A: Send + 'static> Node<A> {
 
     /// Whether a graceful shutdown is complete.
     ///
-    /// A former leader stays until its successor is elected, because that may need its vote.
+    /// A former leader keeps running until its successor is elected, because the election may need
+    /// its vote.
     pub(crate) fn has_stopped(&self) -> bool {
         let Some(stop_by) = self.stop_by else { return false };
         let has_successor = self.core.status().leader.is_some_and(|leader| leader != self.settings.id);
@@ -174,8 +175,9 @@ impl<A: Send + 'static> Node<A> {
     ///
     /// Gives up on a hung disk. That is safe, because only durable writes were acknowledged.
     async fn close(mut self, outcome: Result<(), Stopped>) -> Result<(), Stopped> {
-        // A leader may just have found that this member lost entries. That must become the outcome,
-        // or the member would forget the loss in the restart, and vote.
+        // A leader's message may just have revealed that this member has lost entries. The node
+        // must then stop with that error. Otherwise the member would forget the loss when it
+        // restarts, and would vote again.
         let outcome = outcome.and_then(|()| self.integrity.resolve_loss());
         if let Err(Stopped::Removed) = &outcome {
             self.changes.on_own_removal();

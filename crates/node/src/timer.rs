@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, Interval, MissedTickBehavior, Sleep, interval, sleep_until};
 
 /// Fast ticks per tick. They drive the election clock once the leader is presumed dead. A vote
-/// needs a round trip and a sync, so a higher rate would start the next election too early.
+/// needs a round trip and an fsync, so a higher rate would start the next election too early.
 const FAST_TICKS_PER_TICK: u32 = 10;
 
 /// A point in the node's time: the number of ticks since startup.

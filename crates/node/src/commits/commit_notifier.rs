@@ -47,7 +47,7 @@ impl CommitNotifier {
 
     /// Whether to notify the followers now.
     ///
-    /// `unsent` is the range of commits that they have not been sent.
+    /// `unsent` is the range of committed indexes that the followers have not been told about.
     ///
     /// After `false`, ask again when [`CommitNotifier::due`] returns.
     pub fn is_due(&mut self, unsent: Range<u64>) -> bool {

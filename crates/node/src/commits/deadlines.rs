@@ -1,8 +1,9 @@
 //! Keeps the deadlines of requests that wait behind a snapshot in the commit channel.
 //!
-//! The node enforces a request's deadline until it publishes the reply channel. The service
-//! normally responds right after that, but loading a snapshot can take minutes. So during a load,
-//! each reply passes through a task with a timer. At other times, a request needs neither.
+//! The node enforces a request's deadline until it passes the request's reply channel to the
+//! service. The service normally responds right after that, but loading a snapshot can take
+//! minutes. So while a snapshot loads, each reply passes through a task with a timer. At other
+//! times, a request needs no such task.
 
 use std::time::Duration;
 
@@ -19,7 +20,8 @@ pub fn with_deadline<T: Send + 'static, E: Send + 'static>(
 ) -> oneshot::Sender<Result<T, E>> {
     let (relay, response) = oneshot::channel();
     tokio::spawn(async move {
-        // Each side must notice if the other one drops its end.
+        // If either the client or the service drops its end of the channel, the other side must
+        // notice.
         tokio::select! {
             biased;
             () = reply.closed() => {}

@@ -1,19 +1,21 @@
-//! Detects a hung service, whose thread is stuck in a deadlock or a blocking call while the node
-//! runs on.
+//! Detects a hung service: its thread is stuck in a deadlock or a blocking call, while the node
+//! keeps running.
 //!
-//! A service *advances* if its pulse continues, and it takes the entries and the leader requests
-//! that wait. The pulse shows that an idle service still runs its timers and can read its state.
+//! The service emits a periodic *pulse*, which shows that it still runs its timers and can read its
+//! state, even when it is idle. The service *advances* if its pulse continues, and it consumes the
+//! entries and the leader requests that are waiting.
 //!
-//! A long command stops a service too, but does so on all members. So the rule is that of a
-//! [hung disk](crate::disk::hung_disk). A service that does not advance counts as hung in two
-//! cases:
+//! A long-running command also blocks the service, but it does so on all members. So the rule is
+//! the same as for a [hung disk](crate::disk::hung_disk). A service that does not advance counts as
+//! hung in two cases:
 //!
 //! - The other members are clearly faster. If this member is the leader, it transfers leadership.
 //! - The wait exceeds the request timeout.
 //!
-//! For example, a deletion takes 4 s on the fastest member. The leader gives way only if it has not
-//! finished after twice that time and two election timeouts, or 10 s. If no entry waits, no command
-//! can be the cause, and the two election timeouts suffice.
+//! For example, a deletion takes 4 s on the fastest member. The leader transfers leadership only if
+//! it has not finished the deletion after twice that time plus two election timeouts, or 10 s. If
+//! no entry is waiting, a command cannot be the cause, so the limit is just the two election
+//! timeouts.
 
 use std::time::Duration;
 
@@ -22,7 +24,7 @@ use tracing::{info, warn};
 
 use crate::timer::ticks;
 
-/// What the node sees of the service at a tick.
+/// The service's progress, as the node observes it at a tick.
 #[derive(Clone, Copy, Default)]
 pub struct ServiceProgress {
     pub pulses: u64,
@@ -31,7 +33,8 @@ pub struct ServiceProgress {
     /// Whether an entry waits to be applied. Entries behind a snapshot do not count, because a
     /// snapshot may take minutes to load.
     pub has_entries: bool,
-    /// The number of the oldest leader request that waits. Another task than the applier serves it.
+    /// The number of the oldest waiting leader request. It is tracked separately from the entries,
+    /// because the applier does not serve leader requests: another task does.
     pub waiting_request: Option<u64>,
     /// Whether another member has applied an entry that this one has not.
     pub is_behind: bool,
@@ -53,7 +56,7 @@ struct Wait {
     /// The progress at the last advance.
     last: ServiceProgress,
     ticks: u64,
-    /// The ticks in which the other members had not applied the next entry either.
+    /// The number of ticks during which the other members had not applied the next entry either.
     others_took: u64,
     others_are_faster: bool,
 }
@@ -64,18 +67,19 @@ impl HungService {
         HungService { timeout: timeout.max(pulse_interval), request_timeout, pulse_interval, wait: Wait::default() }
     }
 
-    /// Whether the service is an election timeout overdue, so this member should not take over.
+    /// Whether the service is overdue by an election timeout. This member should then not become
+    /// the leader.
     pub fn is_late(&self) -> bool {
         self.overdue_ticks() >= self.timeout
     }
 
-    /// Whether the service is hung, and not just as slow as the others, so another member should
-    /// lead.
+    /// Whether another member should lead, because this service is hung and not merely as slow as
+    /// the other members' services.
     pub fn should_not_lead(&self) -> bool {
         self.wait.others_are_faster
     }
 
-    /// Whether the service is hung, so the requests at this member fail.
+    /// Whether the service is hung, so that requests to this member fail.
     pub fn hangs(&self) -> bool {
         self.should_not_lead() || (self.is_late() && self.overdue_ticks() >= self.request_timeout)
     }

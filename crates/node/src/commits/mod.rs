@@ -2,8 +2,8 @@
 //!
 //! The *service* applies the entries in a task of its own. An entry is *published* once the node
 //! has added it to the batch for the commit channel, and *applied* once the service has executed
-//! it. Each iteration ends with a *flush*, which sends the batch. Reads and snapshot requests take
-//! the same channel, so they see every entry that was published before them.
+//! it. Each iteration ends with a *flush*, which sends the batch. Reads and snapshot requests go
+//! through the same channel, so they see every entry that was published before them.
 
 mod commit_notifier;
 pub mod deadlines;
@@ -95,13 +95,14 @@ impl<A> Commits<A> {
         self.batch.push(Commit::Restore { index, cluster_id, data });
     }
 
-    /// Tells the service that the entries so far include the change that added this member, and so
-    /// every write from before it joined.
+    /// Tells the service that the entries published so far include the change that added this
+    /// member. They therefore include every write from before the member joined.
     pub fn note_joined(&mut self) {
         self.batch.push(Commit::Joined);
     }
 
-    /// Releases reads once everything that was added before them is applied. Usually it already is.
+    /// Releases reads once all previously published entries are applied. Usually those entries are
+    /// already applied, and the reads are released immediately.
     pub fn release_reads(&mut self, replies: Vec<ReadReply>) {
         if self.batch.is_empty() && self.applied() == self.published {
             for reply in replies {
@@ -117,7 +118,7 @@ impl<A> Commits<A> {
         self.batch.push(Commit::Snapshot { reply });
     }
 
-    /// Sends what was added in this iteration. Returns whether there was anything.
+    /// Sends the commits of this iteration to the service. Returns false if the batch was empty.
     pub fn flush(&mut self) -> Result<bool, Stopped> {
         if self.batch.is_empty() {
             return Ok(false);
@@ -149,7 +150,8 @@ impl<A> Commits<A> {
 /// Converts a committed entry for the service. A *notice*, an entry that the leader writes without
 /// a client request, is applied to `members`.
 ///
-/// Fails on an unknown entry. Skipping it would make this member diverge from a newer version.
+/// Fails on an unknown entry. Skipping the entry would make this member diverge from members that
+/// run a newer version.
 pub fn commit<A>(
     entry: Entry,
     members: &mut Members,

@@ -1,8 +1,9 @@
-//! The part of the log that has left memory, but that a leader can still read from its WAL.
+//! Tracks the entries that were dropped from memory, but that a leader can still read from its WAL.
 //!
-//! Entries leave memory in *batches* of one term. For each batch, only the term, the size and the
-//! log hashes at both ends stay, because raft and flow control need them at once. The entries
-//! themselves are *fetched* in the background. One fetch covers a batch, or several small ones.
+//! Entries are dropped from memory in *batches*, whose entries all have the same term. For each
+//! batch, only the term, the size and the log hashes at both ends stay in memory, because raft and
+//! flow control cannot wait for them. The entries themselves are *fetched* in the background. One
+//! fetch covers one batch, or several small batches.
 //!
 //! For example, a follower needs entry 120, of the batch from 101 to 150. Raft is told that the
 //! entries are temporarily unavailable, and sends nothing. The node fetches the batch, raft's next
@@ -16,7 +17,7 @@ use raftkv_cluster::LogPosition;
 
 use super::log_hash::extend_hash;
 
-/// The size at which a batch ends, and up to which a fetch joins small ones.
+/// The size at which a batch ends. A fetch also merges small batches up to this size.
 pub const BATCH_BYTES_MAX: u64 = 2 << 20;
 
 /// The batches between the start of the log and the entries in memory.
@@ -25,7 +26,7 @@ pub struct DiskLog {
     /// The position just before the first batch.
     start: LogPosition,
     batches: VecDeque<Batch>,
-    /// The results of fetches, at most one for each follower. `None` stands for a failure.
+    /// The results of fetches, at most one for each follower. `None` marks a failed fetch.
     fetched: Vec<(Batch, Option<Fetched>)>,
 }
 
@@ -56,7 +57,8 @@ pub struct Fetched {
 }
 
 impl Fetched {
-    /// Returns `None` unless `entries` have the hash with which `batch` has left memory.
+    /// Verifies the fetched `entries`. Returns `None` unless their log hash matches the hash that
+    /// was recorded when `batch` was dropped from memory.
     pub fn new(batch: Batch, entries: Vec<Entry>) -> Option<Self> {
         let mut hashes = Vec::with_capacity(entries.len());
         let mut hash = batch.previous_hash;
@@ -79,19 +81,20 @@ impl DiskLog {
         self.start
     }
 
-    /// Appends the batch that ends at `last`, and takes `bytes` in the WAL.
+    /// Appends a batch that ends at `last` and occupies `bytes` in the WAL.
     pub fn push(&mut self, last: LogPosition, bytes: u64, previous_hash: u64, hash: u64) {
         let first = self.batches.back().map_or(self.start.index, |batch| batch.last.index) + 1;
         let start_bytes = self.end_bytes();
         self.batches.push_back(Batch { first, last, previous_hash, hash, start_bytes, end_bytes: start_bytes + bytes });
     }
 
-    /// Drops all batches that have an entry up to `index`.
+    /// Drops all batches that contain an entry at or below `index`.
     pub fn compact(&mut self, index: u64) {
         self.trim(self.batch(index).map_or(index, |batch| batch.last.index), 0);
     }
 
-    /// Drops the oldest batches until the rest fits in `bytes_max`, but no entry after `index`.
+    /// Drops the oldest batches until the remaining batches fit in `bytes_max`. Never drops an
+    /// entry after `index`.
     pub fn trim(&mut self, index: u64, bytes_max: u64) {
         let end_bytes = self.end_bytes();
         let is_dropped = |batch: &mut Batch| batch.last.index <= index && end_bytes - batch.start_bytes > bytes_max;
@@ -100,7 +103,8 @@ impl DiskLog {
         }
     }
 
-    /// Adds `offset` to all log hashes. No batch may be fetched.
+    /// Adds `offset` to all log hashes. Call it only while no fetched batch is cached, because the
+    /// hashes of fetched entries are not shifted.
     pub fn shift_hashes(&mut self, offset: u64) {
         for batch in &mut self.batches {
             batch.previous_hash = batch.previous_hash.wrapping_add(offset);
@@ -117,8 +121,8 @@ impl DiskLog {
         Some(self.batches[self.batches.partition_point(|batch| batch.last.index < index)])
     }
 
-    /// Returns the batch to fetch for the entry at `index`. A read has a fixed cost, so this joins
-    /// the following batches of the same term, as far as they fit.
+    /// Returns the batch to fetch for the entry at `index`. Each read has a fixed cost, so the
+    /// result also covers the following batches of the same term, up to `BATCH_BYTES_MAX`.
     pub fn batch_to_fetch(&self, index: u64) -> Option<Batch> {
         let mut joined = self.batch(index)?;
         while let Some(next) = self.batch(joined.last.index + 1)
@@ -135,7 +139,7 @@ impl DiskLog {
         batch.first > self.start.index && self.batch(batch.last.index).is_some_and(|last| last.hash == batch.hash)
     }
 
-    /// Returns the term of the entry at `index`, which may be the one at the start.
+    /// Returns the term of the entry at `index`, which may also be the index of `start`.
     pub fn term(&self, index: u64) -> Option<u64> {
         if index == self.start.index { Some(self.start.term) } else { Some(self.batch(index)?.last.term) }
     }
@@ -150,9 +154,10 @@ impl DiskLog {
         Some(fetched.as_ref()?.hashes[(index - batch.first) as usize])
     }
 
-    /// Returns the entries from `index` to the end of its fetch.
+    /// Returns the entries from `index` to the end of the fetched batch that contains it.
     ///
-    /// After a failed fetch, they count as compacted, so raft sends a snapshot instead.
+    /// After a failed fetch, the entries are reported as compacted, so raft sends a snapshot
+    /// instead.
     pub fn entries(&self, index: u64) -> Result<&[Entry], StorageError> {
         self.batch(index).ok_or(StorageError::Compacted)?;
         match self.find_fetched(index) {
@@ -162,7 +167,8 @@ impl DiskLog {
         }
     }
 
-    /// Estimates the size of the entries after `index`, as if those of a batch had equal sizes.
+    /// Estimates the size of the entries after `index`, assuming that all entries of a batch have
+    /// the same size.
     pub fn bytes_after(&self, index: u64) -> u64 {
         let Some(batch) = self.batch(index.max(self.start.index) + 1) else { return 0 };
         let count = batch.last.index + 1 - batch.first;
@@ -170,7 +176,7 @@ impl DiskLog {
         (batch.end_bytes - batch.start_bytes) * remaining / count + self.end_bytes() - batch.end_bytes
     }
 
-    /// Whether a fetch of the entry at `index` has ended.
+    /// Whether a fetch of the entry at `index` has finished, successfully or not.
     pub fn is_fetched(&self, index: u64) -> bool {
         self.find_fetched(index).is_some()
     }
@@ -180,7 +186,7 @@ impl DiskLog {
         self.fetched.push((batch, fetched));
     }
 
-    /// Evicts all fetched batches but those that have one of these entries.
+    /// Evicts all fetched batches except those that contain one of `indexes`.
     pub fn retain(&mut self, indexes: &[u64]) {
         self.fetched.retain(|(batch, _)| indexes.iter().any(|index| batch.contains(*index)));
     }

@@ -11,8 +11,8 @@
 /// durable, vote, replacing, membership  <=  last
 /// ```
 ///
-/// The four on the left have no order among themselves. Each of `vote`, `replacing` and
-/// `membership` is in flight while it is above `durable`.
+/// The four numbers on the left are not ordered among themselves. The writes `vote`, `replacing`
+/// and `membership` are each in flight while their number is above `durable`.
 #[derive(Debug, Default)]
 pub(super) struct DiskWrites {
     /// The newest write.
@@ -22,9 +22,9 @@ pub(super) struct DiskWrites {
     pub durable: u64,
     /// The newest write that changes the term or the vote.
     pub vote: u64,
-    /// The newest write that replaces written entries, by other entries or by a snapshot.
+    /// The newest write that overwrites existing entries, with other entries or with a snapshot.
     ///
-    /// `durable` does not advance until it can reach this number. Otherwise raft could count an
+    /// `durable` does not advance until this write is durable too. Otherwise raft could count an
     /// entry as durable that a write in flight is about to remove. See `Core::persisted`.
     pub replacing: u64,
     /// The write whose commit index covers the last applied membership change.

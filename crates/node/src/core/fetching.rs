@@ -11,7 +11,8 @@ use super::disk_log::{Batch, Fetched};
 impl Core {
     /// Evicts the fetched batches that no follower needs next. Returns the batches to fetch.
     ///
-    /// Call it after the messages of an iteration are sent, because they need the batches' hashes.
+    /// Call it after the messages of an iteration are sent, because sending an append needs the log
+    /// hashes of its batch.
     pub fn update_fetched(&mut self) -> Vec<Batch> {
         let disk = &self.raft.store().disk;
         let mut needed = Vec::new();
@@ -20,7 +21,8 @@ impl Core {
             if disk.batch(progress.next_idx).is_none() {
                 continue;
             }
-            // A follower that is down never responds to its probe.
+            // A follower that is down never responds to its probe, so it stays paused and causes no
+            // fetch.
             let is_waiting = match progress.state {
                 ProgressState::Probe => !progress.paused,
                 ProgressState::Replicate => true,
@@ -40,7 +42,8 @@ impl Core {
         self.raft.store().disk.has(batch)
     }
 
-    /// Provides the entries of a batch. With `None`, the followers that need it get a snapshot.
+    /// Stores the fetched entries of a batch. `None` reports a failed fetch, after which the
+    /// followers that need the batch get a snapshot.
     pub fn on_fetched(&mut self, batch: Batch, fetched: Option<Fetched>) {
         self.raft.mut_store().disk.insert(batch, fetched);
     }

@@ -25,7 +25,7 @@ const WINDOW_MESSAGES: u64 = 16;
 /// Maximum number of in-flight appends per follower, regardless of their size.
 pub const APPENDS_MAX: usize = 256;
 
-/// The ticks between two checks for lost entries: a second by default.
+/// The number of ticks between two checks for lost entries, which is one second by default.
 const EMPTY_APPEND_TICKS: u32 = 10;
 
 impl Core {
@@ -34,7 +34,7 @@ impl Core {
         if !self.is_leader() {
             return;
         }
-        // Usually none: each follower has been sent everything.
+        // This list is usually empty, because each follower has been sent all entries.
         let mut followers = Vec::new();
         for (id, progress) in self.raft.peers() {
             if self.needs_flow_control(progress) {
@@ -113,10 +113,12 @@ impl Core {
 
     /// Checks at most once a second whether a follower's unacknowledged entries were lost.
     ///
-    /// The check is an empty append, which arrives after everything in flight. If anything was
-    /// lost, the follower rejects it, and raft retransmits the entries. It replaces raft's own
-    /// empty append, at `position` in the outbox. Raft sends one after each heartbeat response,
-    /// which fills a congested link further, but none to a paused follower.
+    /// The check is an empty append, which arrives after all appends in flight. If one of those was
+    /// lost, the follower rejects the empty append, and raft retransmits the entries.
+    ///
+    /// The check replaces raft's own empty append, which is at `position` in the outbox. Raft sends
+    /// its own after each heartbeat response, which adds load to a congested link, and never sends
+    /// it to a paused follower.
     pub(super) fn on_heartbeat_response(&mut self, id: MemberId, position: usize) {
         let Some(progress) = self.raft.progress(id) else { return };
         if progress.state != ProgressState::Replicate {
@@ -124,7 +126,8 @@ impl Core {
         }
         let last_sent = progress.next_idx - 1;
         let has_unacked_entries = progress.matched < last_sent;
-        // Writes wait during a leadership transfer.
+        // The target of a leadership transfer is checked without delay, because writes are blocked
+        // until the transfer ends.
         let is_due = !self.empty_append_waits.contains_key(&id) || self.raft.transferee() == Some(id);
 
         self.raft.drop_empty_append(position);
@@ -137,8 +140,8 @@ impl Core {
     /// Strips the entries from a retry of an unacknowledged probe.
     ///
     /// While raft probes a follower, it resends its append after each heartbeat, although the first
-    /// one may still be in flight. If that one was lost, the follower responds to the empty retry,
-    /// and the next append carries the entries again.
+    /// append may still be in flight. If the first append was lost, the follower responds to the
+    /// empty retry, and the next append carries the entries again.
     pub(super) fn strip_duplicate_probes(&mut self, messages: &mut [Message]) {
         for message in messages {
             if message.get_msg_type() != MessageType::MsgAppend || message.entries.is_empty() {

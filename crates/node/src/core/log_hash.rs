@@ -3,7 +3,8 @@
 use raft::eraftpb::Entry;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// Returns the hash of a log through `entry`, given the hash before it. All members must agree.
+/// Returns the hash of a log through `entry`, given the hash before that entry. All members must
+/// compute the same hash, regardless of their version.
 ///
 /// For client writes, only the entry's context is hashed: the leader's time and the request IDs
 /// identify the writes, and the hash of the state covers their commands. The log hash is a sum over
@@ -18,7 +19,8 @@ pub fn extend_hash(previous: u64, entry: &Entry) -> u64 {
 mod tests {
     use super::*;
 
-    /// Another hash would look like a diverged log during an upgrade.
+    /// If the hash function changed, the members' logs would appear to have diverged during an
+    /// upgrade.
     #[test]
     fn log_hash_keeps_its_format() {
         let notice = Entry { index: 3, term: 2, data: vec![7; 100].into(), ..Entry::default() };

@@ -1,11 +1,11 @@
 //! The in-memory log tail, which serves as raft's storage.
 //!
-//! The node writes entries here before it tells raft that it has done so. The write-ahead log has
-//! them too, or will have them soon.
+//! The node appends entries here before it tells raft that they are stored. The write-ahead log has
+//! the same entries, or will have them soon.
 //!
 //! Each entry is stored with the *log hash* up to its index, by which members compare their logs.
-//! Old entries leave in two steps: they are *dropped* to the [`DiskLog`] at once, and their memory
-//! is *freed* little by little afterwards.
+//! Old entries are removed in two steps: they are *dropped* to the [`DiskLog`] at once, and their
+//! memory is *freed* incrementally afterwards.
 
 use std::collections::VecDeque;
 
@@ -20,8 +20,9 @@ use super::Configuration;
 use super::disk_log::{BATCH_BYTES_MAX, DiskLog};
 use super::log_hash::extend_hash;
 
-/// Entries that one call of [`MemoryLog::free_dropped`] frees, unless many were appended since.
-/// Freeing everything that a snapshot covers in one go would stall writes.
+/// Maximum number of entries that one call of [`MemoryLog::free_dropped`] frees. The limit is
+/// higher if many entries were appended since the previous call. Freeing everything that a snapshot
+/// covers in one call would stall writes.
 const FREED_MAX: Threshold = Threshold { normal: 2048, tiny: 1 };
 
 /// Maximum capacity that [`Storage::entries`] preallocates. Most iterations need less.
@@ -128,18 +129,20 @@ impl MemoryLog {
         }
     }
 
-    /// Drops the oldest entries until those up to `index` fit in `bytes_max`. These entries must be
-    /// committed and durable.
+    /// Drops the oldest entries until the entries up to `index` fit in `bytes_max`. These entries
+    /// must be committed and durable.
     ///
-    /// They go a quarter of `bytes_max` at a time. If they went one by one, more would be gone
-    /// after each fetch, and a follower would never reach those in memory.
+    /// Entries are dropped in batches of about a quarter of `bytes_max`. If they were dropped one
+    /// by one, more entries would leave memory during each fetch, and a lagging follower would
+    /// never reach the entries in memory.
     pub fn shrink(&mut self, index: u64, bytes_max: u64) {
         while self.memory_bytes_between(self.start.index, index) > bytes_max {
             self.drop_batch(index, BATCH_BYTES_MAX.min(bytes_max / 4));
         }
     }
 
-    /// Drops the oldest entry, and later ones of its term up to `index`, until `bytes` are gone.
+    /// Drops one batch: the oldest entry and the following entries of the same term. The batch ends
+    /// at `index`, or once it holds `bytes` of memory.
     fn drop_batch(&mut self, index: u64, bytes: u64) {
         let previous_hash = self.start_hash;
         let target_bytes = self.start_bytes + bytes;
@@ -273,7 +276,8 @@ impl Storage for MemoryLog {
         Ok(self.last())
     }
 
-    /// Returns a placeholder. The node sends its current state instead, which is never older.
+    /// Returns a placeholder snapshot. The node sends its current state instead, which is never
+    /// older than the placeholder.
     fn snapshot(&self, _request: u64, _to: u64) -> Result<Snapshot> {
         let mut snapshot = Snapshot::default();
         snapshot.mut_metadata().index = self.start.index;

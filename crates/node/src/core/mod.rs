@@ -75,17 +75,18 @@ pub struct Core {
     /// unacknowledged append. A leader *probes* a follower to find out where their logs match
     /// (Raft paper, section 5.3).
     unacked_probes: BTreeMap<MemberId, u64>,
-    /// The followers that have recently got an empty append from [`Core::on_heartbeat_response`],
-    /// each with the ticks until it may get the next one.
+    /// The followers to which [`Core::on_heartbeat_response`] has recently sent an empty append,
+    /// each with the number of ticks until the next empty append is allowed.
     empty_append_waits: BTreeMap<MemberId, u32>,
-    /// The last read-index request of each follower, until this leader has committed in its term.
+    /// The last read-index request of each follower, held until this leader has committed an entry
+    /// in its term.
     early_reads: BTreeMap<MemberId, Message>,
     /// The last *notice* that this node has proposed: an entry that no client has requested.
     last_notice: LogPosition,
     /// The followers that have helped to confirm a read since the last [`Core::read_index`].
     read_quorum: BTreeSet<MemberId>,
-    /// Whether the hard state changed since the last disk write. If only the commit index changed,
-    /// it goes into the next one: a crash may lose it.
+    /// Whether the hard state has changed since the last disk write. A change of only the commit
+    /// index waits for the next disk write, because it is safe to lose in a crash.
     has_unwritten_hard_state: bool,
     /// The target of the last leadership transfer.
     last_successor: Option<MemberId>,
@@ -249,7 +250,8 @@ impl Core {
         if is_stored { self.raft.store().hash(index) } else { None }
     }
 
-    /// Like [`Core::log_hash`], but also for an entry after which an append from the WAL begins.
+    /// Like [`Core::log_hash`], for the entry that precedes `append`. Also works if the entries of
+    /// the append were fetched from the WAL.
     pub fn previous_log_hash(&self, append: &Message) -> Option<u64> {
         self.log_hash(append.index).or_else(|| self.raft.store().disk.hash(append.index))
     }
@@ -291,10 +293,11 @@ impl Core {
         self.durable_index() == self.last_index()
     }
 
-    /// Whether the members that this node has removed may leave for good.
+    /// Whether this node may tell removed members that they can shut down permanently.
     ///
-    /// That takes a voter that would still know of their removal after a power cut. Its requests for
-    /// votes then spread the commit index, while a learner takes no part in elections.
+    /// Only a voter that would still know of the removal after a power failure may confirm it. Such
+    /// a voter spreads the commit index with its vote requests. A learner cannot do that, because
+    /// it takes no part in elections.
     pub fn may_confirm_removals(&self) -> bool {
         self.raft.is_voter() && self.disk_writes.is_durable(self.disk_writes.membership)
     }
@@ -306,8 +309,9 @@ impl Core {
             *ticks > 0
         });
 
-        // A removed follower stays only to vote. At its timeout, raft would refuse to campaign, and
-        // would renew the lease of the old leader, during which it ignores candidates.
+        // A removed follower keeps running only to vote. At its election timeout, raft would refuse
+        // to campaign and would renew the old leader's lease, during which the follower ignores
+        // candidates. So the follower forgets the leader instead.
         let may_time_out = !self.is_leader() && self.raft.election_elapsed() + 1 >= self.election_ticks;
         if self.own_removal.is_some() && may_time_out {
             return self.raft.become_leaderless_follower();
@@ -315,11 +319,12 @@ impl Core {
 
         // A sole voter wins immediately, and raft asserts that a new leader's log is durable.
         let would_win_too_early = self.is_only_voter() && !self.log_is_durable();
-        // Raft has restarted the timeout, but a vote or a request for votes leaves only after its
-        // fsync. On slow disks, each candidate would give up before it could get a response.
+        // Raft has already restarted the election timeout, but a vote or a vote request is sent
+        // only after its fsync. If the timeout ran during the fsync, each candidate with a slow
+        // disk would give up before it could get a response.
         let is_writing_vote = !self.disk_writes.is_durable(self.disk_writes.vote);
-        // Before an election, raft reads the entries that it has not applied. A snapshot that is
-        // being restored has replaced them.
+        // Before an election, raft reads the entries that it has not applied. That is impossible
+        // while a snapshot is being restored, because the snapshot has replaced those entries.
         let is_restoring = self.is_restoring();
         let must_not_campaign = would_win_too_early || is_writing_vote || is_restoring;
         if self.is_leader() || !must_not_campaign {
@@ -337,14 +342,14 @@ impl Core {
         }
     }
 
-    /// Returns the ticks that replace raft's random timeout, derived from the seed, node ID and
-    /// term.
+    /// Returns the election timeout in ticks, derived from the seed, the node ID and the term.
     ///
-    /// Raft uses the thread-local RNG, so simulation runs would not be reproducible. The new
-    /// timeout is also between one and two times the minimum (Raft paper, section 5.2).
+    /// This timeout replaces raft's random timeout. Raft uses the thread-local RNG, so simulation
+    /// runs would not be reproducible. Like raft's, this timeout is between one and two times the
+    /// minimum (Raft paper, section 5.2).
     ///
-    /// A follower that campaigns late waits one minimum timeout longer. As a candidate, it retries
-    /// as early as any other, because no other voter has won by then.
+    /// A follower that campaigns late waits one minimum timeout longer. Once it is a candidate, it
+    /// retries without that delay, because no other voter has won the election by then.
     fn election_timeout(&self) -> usize {
         let delay = if self.campaigns_late() && self.role() == RaftRole::Follower { self.election_ticks } else { 0 };
         let random = xxh3_64_with_seed(&self.raft.term().to_le_bytes(), self.seed) % self.election_ticks as u64;
@@ -360,7 +365,8 @@ impl Core {
         );
     }
 
-    /// Sets whether this node campaigns later than the other voters. It votes as early as they do.
+    /// Sets whether this node campaigns later than the other voters. The delay does not affect when
+    /// the node grants votes.
     pub fn delay_campaigns(&mut self, is_delayed: bool) {
         self.campaigns_late = is_delayed;
     }
@@ -379,7 +385,8 @@ impl Core {
         self.raft.end_lease();
     }
 
-    /// Counts a follower toward this leader's next quorum check. This confirms no read.
+    /// Counts a follower toward this leader's next quorum check. The follower does not count toward
+    /// the quorum that confirms a read.
     pub fn mark_active(&mut self, follower: MemberId) {
         self.raft.mark_active(follower);
     }
@@ -450,9 +457,10 @@ impl Core {
         Ok(())
     }
 
-    /// Returns the entries whose commit this leader has not sent to its followers.
+    /// Returns the committed indexes that this leader has not announced to its followers yet.
     ///
-    /// They learn of it with the next entries, a heartbeat, or [`Core::send_commit`].
+    /// The followers learn the commit index from the next entries, a heartbeat, or
+    /// [`Core::send_commit`].
     pub fn unsent_commits(&self) -> Range<u64> {
         let leads_others = self.is_leader() && self.raft.member_count() > 1;
         let sent = if leads_others { self.sent_commit } else { self.raft.commit_index() };
@@ -514,8 +522,9 @@ impl Core {
         self.raft.send_liveness_check(number);
     }
 
-    /// Starts a leadership transfer to the voter with the longest log among the candidates. Ties
-    /// rotate from the highest ID to the lowest, because a voter may reject the transfer.
+    /// Starts a leadership transfer to the voter with the longest log among the candidates. If
+    /// several voters tie, successive transfers rotate through them from the highest ID to the
+    /// lowest, because a voter may reject the transfer.
     ///
     /// The leader stops taking proposals, completes the voter's log, and tells it to campaign at
     /// once (Raft thesis, section 3.10).
@@ -648,14 +657,15 @@ impl Core {
         self.raft.store().memory_bytes_between(index, self.last_index())
     }
 
-    /// Drops the oldest entries from memory, until those up to `index` fit in `bytes_max`. These
-    /// entries must be applied. They stay part of the log.
+    /// Drops the oldest entries from memory, until the entries up to `index` fit in `bytes_max`.
+    /// These entries must already be applied. They remain part of the log, and can be fetched from
+    /// the WAL.
     pub fn shrink(&mut self, index: u64, bytes_max: u64) {
         self.raft.mut_store().shrink(index, bytes_max);
     }
 
-    /// Compacts the oldest entries, up to `index`, until the log before those in memory fits in
-    /// `bytes_max`.
+    /// Compacts the oldest entries until the part of the log that is only on disk fits in
+    /// `bytes_max`. Never compacts an entry after `index`.
     pub fn trim(&mut self, index: u64, bytes_max: u64) {
         self.raft.mut_store().disk.trim(index, bytes_max);
     }
@@ -670,7 +680,8 @@ impl Core {
         self.raft.store().appended_bytes()
     }
 
-    /// Panics unless the disk writes are in order, and everything waits for one that is in flight.
+    /// Panics unless the disk writes are in order, and all waiting messages and snapshots wait for
+    /// a disk write that is in flight.
     pub(crate) fn check_invariants(&self) {
         self.disk_writes.check_invariants();
         let in_flight = self.disk_writes.durable + 1..=self.disk_writes.last;

@@ -4,9 +4,10 @@
 //! from a cluster of two, and member 2 loses power before its commit index is durable. Member 2
 //! restarts with both voters, so it can never be elected if member 1 has already left.
 //!
-//! A node therefore applies entries only up to its own removal, and persists no later commit index.
-//! To raft, it is just slow to apply: it still votes, and a leader still announces the commit. The
-//! node stops when a peer rejects its handshake, which waits for [`Core::may_confirm_removals`].
+//! A node therefore stops applying entries just before its own removal, and persists no later
+//! commit index. To raft, the node is merely slow to apply: it still votes, and as a leader it
+//! still announces the commit. The node stops when a peer rejects its handshake. The peer does so
+//! only once [`Core::may_confirm_removals`] is true.
 
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, EntryType};

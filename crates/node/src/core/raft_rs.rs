@@ -164,7 +164,7 @@ impl RaftRs {
         self.raw.raft.raft_log.applied
     }
 
-    /// Returns the term of the entry at `index`, unless that is compacted or beyond the log.
+    /// Returns the term of the entry at `index`, unless the entry is compacted or beyond the log.
     pub fn term_at(&self, index: u64) -> Option<u64> {
         let log = &self.raw.raft.raft_log;
         // Outside of this range, raft would return term 0 instead of an error.

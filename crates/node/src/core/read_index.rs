@@ -1,11 +1,12 @@
 //! ReadIndex: the leader tells a reader its commit index, once a quorum has confirmed that it still
 //! leads (Raft thesis, section 6.4).
 //!
-//! Raft confirms it with a round of heartbeats. That round is unnecessary if the leader and the
-//! follower that asks are a quorum, as in a cluster of three. The response carries the leader's
-//! term, and the follower drops it if its own term is higher. So if the follower accepts it,
-//! neither member had voted in a later term when the read began. Every quorum includes one of them,
-//! so no later leader existed. No clock is involved.
+//! Raft confirms the leadership with a round of heartbeats. That round is unnecessary if the leader
+//! and the requesting follower form a quorum, as in a cluster of three. The response carries the
+//! leader's term, and the follower drops the response if its own term is higher. So if the follower
+//! accepts the response, neither member had voted in a later term when the read began. Every quorum
+//! includes one of the two members, so no later leader existed. This argument does not depend on
+//! clocks.
 
 use raft::eraftpb::Message;
 use raftkv_base::rare_paths::count_reached;
@@ -36,12 +37,14 @@ impl Core {
         true
     }
 
-    /// Whether this leader may respond to `member` without a round of heartbeats.
+    /// Whether this leader may respond to a request from `member` without a round of heartbeats.
+    /// That is the case if the two form a quorum, and the leader has committed an entry in its
+    /// term.
     pub fn is_confirmed_by(&self, member: MemberId) -> bool {
         self.raft.has_committed_in_term() && self.raft.is_quorum_with([member])
     }
 
-    /// Handles a follower's request.
+    /// Handles a follower's read-index request.
     pub(super) fn on_read_index(&mut self, request: Message) {
         // Raft would relay the request under the follower's ID, which the transport rejects. The
         // follower asks again when it learns of the new leader.

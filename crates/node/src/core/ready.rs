@@ -14,9 +14,10 @@ use raftkv_wal::Append;
 use super::disk_writes::DiskWrites;
 use super::{Configuration, Core, Restoring, Vote, WaitingMessages};
 
-/// The most batches of messages that wait for the disk. A member with a hung disk would otherwise
-/// queue responses without end. At the limit, a new batch replaces the last one, as if the network
-/// had lost that. The older ones stay, because a slow disk releases them first.
+/// Maximum number of message batches that wait for the disk. A member with a hung disk would
+/// otherwise queue responses without bound. At the limit, a new batch replaces the newest queued
+/// batch, which has the same effect as message loss in the network. The older batches stay, because
+/// a slow disk releases them first.
 pub(super) const WAITING_BATCHES_MAX: usize = 1024;
 
 /// What the caller must do after an iteration.
@@ -158,7 +159,8 @@ impl Core {
         }
         self.has_unwritten_hard_state = false;
         let mut hard_state = self.raft.store().hard_state.clone();
-        // A restart applies all entries up to the stored commit index.
+        // Keep the stored commit index below this node's own removal, because a restart applies all
+        // entries up to the stored commit index.
         if let Some(removal) = self.own_removal {
             hard_state.commit = removal - 1;
         }
@@ -237,8 +239,9 @@ impl Core {
             single.get_change_type() != ConfChangeType::AddNode && MemberId(single.node_id) == id
         };
         if self.is_leader() && change.changes.iter().any(takes_own_vote) {
-            // An earlier leader has proposed this. Raft does not make a leader step down when it
-            // loses its vote, although section 4.2.2 of the Raft thesis requires that.
+            // This change takes away this leader's vote, so an earlier leader must have proposed
+            // it. Raft does not make a leader step down when it loses its vote, although section
+            // 4.2.2 of the Raft thesis requires that.
             self.raft.become_leaderless_follower();
         }
 
@@ -262,8 +265,8 @@ impl Core {
     fn change_membership(&mut self, change: &ConfChangeV2) -> raft::Result<Configuration> {
         match change.get_changes() {
             // A replacement changes only one voter, so it needs no joint consensus (Raft thesis,
-            // sections 4.1 and 4.3). Raft would enter it for any two changes, so it gets them one
-            // at a time.
+            // sections 4.1 and 4.3). Raft would enter joint consensus for any pair of changes, so
+            // the removal and the addition are applied one at a time.
             [removal, addition] if addition.get_change_type() == ConfChangeType::AddLearnerNode => {
                 self.raft.apply_conf_change(&change_of(removal))?;
                 self.raft.apply_conf_change(&change_of(addition))

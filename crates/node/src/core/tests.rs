@@ -394,8 +394,9 @@ fn follower_responds_to_candidates_after_lease_end() {
     assert_eq!(step(MessageType::MsgRequestPreVote, 3, false), None, "the leader is alive after all");
 }
 
-/// An append of a later term deposes the only voter, whose own entry is not written yet. It must
-/// not campaign before that entry is durable: raft asserts that a new leader's log is.
+/// An append of a later term deposes the only voter, whose own entry is not written yet. The voter
+/// must not campaign before that entry is durable, because raft asserts that a new leader's log is
+/// durable.
 #[test]
 fn only_voter_campaigns_after_log_is_durable() {
     let mut core = Disk::default().start(1, &[1]);
@@ -474,7 +475,8 @@ fn only_voter_sends_heartbeats_while_it_writes() {
     assert!(core.handle_ready().messages.iter().any(|message| message.get_msg_type() == MessageType::MsgHeartbeat));
 }
 
-/// Otherwise the leader would step down while all disks are slow.
+/// If heartbeat responses waited for entries to become durable, the leader would step down while
+/// all disks are slow.
 #[test]
 fn follower_acks_heartbeats_while_it_writes() {
     let mut core = Disk::default().start(1, &[1, 2, 3]);
@@ -512,8 +514,8 @@ fn hung_follower_keeps_its_first_and_last_responses() {
     assert!(matches!(contexts[..], [b"0", .., b"1022", b"1024"]), "{} responses", contexts.len());
 }
 
-/// A commit causes no message of its own. It goes out with the next entries, or when the caller
-/// asks for it.
+/// A commit causes no message of its own. The commit index is sent with the next entries, or when
+/// the caller asks the core to send it.
 #[test]
 fn followers_learn_commit_with_next_entries() {
     let mut cluster = Cluster::new(3);
@@ -536,8 +538,8 @@ fn followers_learn_commit_with_next_entries() {
 }
 
 /// Elections use the membership changes that are known to be committed. If a power cut makes all
-/// members forget the commit of a removal, they ask the removed member for its vote, and it may be
-/// gone.
+/// members forget the commit of a removal, they request a vote from the removed member, which may
+/// be gone.
 #[test]
 fn membership_commit_is_persisted_immediately() {
     let mut core = Disk::default().start(1, &[1]);
@@ -592,7 +594,8 @@ fn voter_that_is_up_with_longest_log_takes_over() {
     );
 }
 
-/// Until then, it may not know the previous leader's last commit.
+/// Until a new leader has committed an entry in its term, it may not know the previous leader's
+/// last commit.
 #[test]
 fn new_leader_reads_after_commit_in_its_term() {
     let mut core = new_core(&[1, 2, 3], &[]);
@@ -657,7 +660,7 @@ fn follower_reaches_snapshot_while_it_is_sent() {
 fn leader_steps_down_only_if_it_loses_its_vote() {
     use ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
     for (change_type, node_id, leads) in [
-        // It keeps its vote until another member has persisted the removal.
+        // A removed leader keeps its vote until another member has persisted the removal.
         (RemoveNode, 1, true),
         (RemoveNode, 3, true),
         (AddLearnerNode, 1, false),

@@ -4,12 +4,12 @@
 //! that is durable. Before the node passes entries to raft, it reserves log space for them, because
 //! raft cannot take an entry back if the disk turns out to be full.
 //!
-//! Two reserves of `reserve_bytes` each stay free. The first is for terms and votes. The second is
-//! for the commands that free space once the disk is full.
+//! The node keeps two reserves of `reserve_bytes` each free. The first reserve is for terms and
+//! votes. The second is for the commands that free space once the disk is full.
 //!
-//! The log consists of preallocated files, the *segments*. The next one, the *spare*, is prepared
-//! in the background. So a reservation can also fail on a disk with free space, if the spare is not
-//! ready.
+//! The log consists of preallocated files, the *segments*. The next segment, the *spare*, is
+//! prepared in the background. So a reservation can fail even on a disk with free space, if the
+//! spare is not ready.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -52,8 +52,8 @@ pub struct DurableLog {
     /// The number of the last append with directory IDs.
     last_directory_ids_append: u64,
     free_space: FreeSpace,
-    /// A follower whose disk is full, if this member leads and every quorum includes such a
-    /// follower.
+    /// A follower whose disk is full. Set only if this member is the leader and cannot form a
+    /// quorum without such a follower.
     needed_full_follower: Option<MemberId>,
     /// Space reserved for terms and votes.
     reserve_bytes: u64,
@@ -147,8 +147,8 @@ impl DurableLog {
         self.free_space = free_space;
     }
 
-    /// Records which of the `voters` follow this member and have a full disk, and how many others
-    /// have `failed`: they are unreachable, or have a hung disk.
+    /// Records which of the `voters` are followers with a full disk. `failed` is the number of
+    /// other followers that are unreachable or have a hung disk.
     ///
     /// If the quorum depends on full disks, the leader must reject writes that the followers cannot
     /// store. Such writes could not commit, and would block a later deletion behind them.
@@ -179,8 +179,8 @@ impl DurableLog {
         self.staged_bytes = 0;
     }
 
-    /// Queues an append under a new number. The numbers of raft's disk writes cannot serve, because
-    /// some appends do not come from raft.
+    /// Queues an append under a new number. Appends cannot reuse the numbers of raft's disk writes,
+    /// because some appends do not come from raft.
     pub fn append(&mut self, append: Append, then: OnDurable) {
         self.last_number += 1;
         self.meter.on_append(self.last_number, append.size_bytes());
@@ -253,8 +253,8 @@ impl DurableLog {
         self.free_space == FreeSpace::Full
     }
 
-    /// Returns the member whose disk is too full to accept a command, if any. That is this member,
-    /// `id`, or a follower that the quorum needs.
+    /// Returns the member whose disk is too full to accept a command, if any. That is either this
+    /// member, whose ID is `id`, or a follower that the quorum needs.
     ///
     /// `space` tells whether the command grows the state. It is called only if a disk is full.
     pub fn lacks_space_for(&self, id: MemberId, space: impl FnOnce() -> Space) -> Option<MemberId> {
@@ -272,17 +272,20 @@ impl DurableLog {
         self.writer.compact(position);
     }
 
-    /// Estimates the disk space that a compaction to `to` frees, after one to `from`.
+    /// Estimates the disk space that compacting up to index `to` would free, if the log is already
+    /// compacted up to index `from`.
     pub fn reclaimable_bytes(&self, from: u64, to: u64) -> u64 {
         self.writer.reclaimable_bytes(from, to)
     }
 
-    /// Makes the WAL continue in a new segment, so that a compaction can drop all current ones.
+    /// Makes the WAL continue in a new segment, so that a compaction can drop all existing
+    /// segments.
     pub fn retire_segments(&self) {
         self.writer.retire_segments();
     }
 
-    /// Asks whether a file from before that is left, after the compactions so far.
+    /// Asks whether a file from before the call of `retire_segments` still exists, once the
+    /// compactions requested so far have run.
     pub fn has_retired_files(&self) -> oneshot::Receiver<bool> {
         self.writer.has_retired_files()
     }

@@ -1,7 +1,7 @@
 //! Reads entries from the WAL for lagging followers, on a thread that may block.
 //!
-//! Only one read runs at a time, so a hung disk holds only one thread. If a read fails or hangs,
-//! the follower gets a snapshot, for which the leader needs no disk.
+//! Only one read runs at a time, so a hung disk blocks only one thread. If a read fails or hangs,
+//! the follower gets a snapshot instead, which the leader can send without reading its disk.
 
 use raftkv_base::blocking;
 use raftkv_base::rare_paths::{Threshold, count_reached};
@@ -37,14 +37,15 @@ impl Fetcher {
         Fetcher { reader, running: JoinSet::new(), started_at: Tick::START, reads: 0 }
     }
 
-    /// Starts to read a batch for which a follower waits. Gives up on it if another read hangs.
+    /// Starts reading a batch that a follower is waiting for. If an earlier read hangs, gives up on
+    /// all missing batches, so that their followers get a snapshot.
     pub fn fetch_missing(&mut self, core: &mut Core, now: Tick) {
         let missing = core.update_fetched();
         if missing.is_empty() {
             return;
         }
         if self.running.is_empty() {
-            // The followers take turns.
+            // Serve the followers round-robin.
             self.start(missing[self.reads % missing.len()], now);
         } else if now - self.started_at >= TIMEOUT_TICKS.get() {
             for batch in missing {
@@ -73,7 +74,8 @@ impl Fetcher {
 impl FetchOutcome {
     /// Passes the outcome to the core. Returns false if the WAL may be damaged.
     pub fn deliver(self, core: &mut Core) -> bool {
-        // The log is compacted before the WAL. So this explains a segment that was recycled.
+        // The core compacts its log before the WAL is compacted. If the batch has left the log, the
+        // WAL may have recycled its segment, so a failed read is no sign of damage.
         if !core.has_batch(self.batch) {
             return true;
         }

@@ -3,15 +3,17 @@
 //! A write is *late* once it exceeds an election timeout. That also happens on a slow disk, and the
 //! other members' disks may be just as slow. So a disk counts as hung in only two cases:
 //!
-//! - The other members commit an entry without this one, and are faster by more than an election
+//! - The other members commit an entry without this member, and are faster by more than an election
 //!   timeout. If this member is the leader, it transfers leadership.
 //! - The write exceeds the request timeout.
 //!
-//! For a leader, that entry must be committed while its write is late. Storage that all members
-//! share can stall just after the others have committed one. A transfer would then leave the
-//! cluster without a leader, because no member could write its vote.
+//! On a leader, the first case applies only if the entry commits while the leader's write is
+//! already late. Storage that all members share can stall just after the other members have
+//! committed an entry. A transfer would then leave the cluster without a leader, because no member
+//! could persist its vote.
 //!
-//! A write's time counts from when the WAL thread begins it, not from when the node queues it.
+//! A write's duration is measured from when the WAL thread starts the write, not from when the node
+//! queues it.
 //!
 //! A disk can also complete all appends, but fail to create the next segment. Whatever the error
 //! is, such a disk counts as hung once the log has been out of space for a request timeout.
@@ -47,7 +49,8 @@ struct Write {
     number: u64,
     /// The tick at which the node first saw this write in progress.
     began: Tick,
-    /// The shortest time in which others committed an entry that this disk does not have yet.
+    /// The shortest time that the other members took to commit an entry that this disk does not
+    /// have yet.
     others_took: Option<u64>,
     is_late: bool,
     others_are_faster: bool,
@@ -71,17 +74,20 @@ impl HungDisk {
         self.write.is_late
     }
 
-    /// Whether the disk is hung, so this member proposes no writes: it could not apply them.
+    /// Whether the disk is hung. This member then proposes no writes, because it could not apply
+    /// them.
     pub fn hangs(&self) -> bool {
         self.write.others_are_faster || self.has_timed_out()
     }
 
-    /// Whether the fault has lasted for a request timeout, so new writes need not wait for its end.
+    /// Whether the fault has lasted for a request timeout. New writes then need not wait for the
+    /// disk to recover.
     pub fn has_timed_out(&self) -> bool {
         self.write.has_timed_out || self.lacks_segment()
     }
 
-    /// Whether the disk is hung, and not just as slow as the others, so another member should lead.
+    /// Whether another member should lead, because this disk is hung and not merely as slow as the
+    /// other members' disks.
     pub fn should_not_lead(&self) -> bool {
         self.write.others_are_faster || self.lacks_segment()
     }
@@ -121,8 +127,9 @@ impl HungDisk {
         }
         self.metrics.wal_disk_hung.set(self.hangs().into());
 
-        // Without another write, only a no-op entry can show whether the other disks still work. An
-        // uncommitted entry already serves that purpose.
+        // In an idle cluster, the leader proposes a no-op entry to find out whether the other
+        // members' disks still work. The no-op is unnecessary while the log has an uncommitted
+        // entry, which serves the same purpose.
         let needs_evidence =
             self.write.others_took.is_none() && (self.write.has_timed_out || (self.write.is_late && is_behind));
         if needs_evidence && core.is_leader() && core.commit_index() == core.last_index() {

@@ -1,9 +1,9 @@
-//! Measures the disk: how long appends take, and how much of that depends on their size.
+//! Measures the latency of WAL appends, and how much of that latency depends on their size.
 //!
-//! An fsync of 100 kB takes 600 ms both on a *narrow* disk, which has little bandwidth, and on a
-//! *high-latency* one, such as a distant volume. Only the latter could write more in the same time.
-//! Two fsyncs of different sizes tell them apart. If 300 kB take 610 ms, then 595 ms are *fixed
-//! latency*. If they take 1,800 ms, there is none.
+//! An fsync of 100 kB can take 600 ms both on a *low-bandwidth* disk and on a *high-latency* disk,
+//! such as a distant network volume. Only the high-latency disk could write more data in the same
+//! time. Two fsyncs of different sizes tell the two apart. If 300 kB take 610 ms, then 595 ms of
+//! each fsync are *fixed latency*. If 300 kB take 1,800 ms, there is no fixed latency.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,10 +13,10 @@ use tokio::time::Instant;
 
 use crate::formats::forward::HighLatencyDisk;
 
-/// Times that differ by less count as equal.
+/// Durations that differ by less than this count as equal.
 pub const JITTER: Duration = Duration::from_millis(25);
 
-/// The number of timed appends that make up the disk's latency.
+/// The number of sampled appends from which the disk's latency is computed.
 const LATENCY_SAMPLES: usize = 5;
 
 /// A disk writes whole pages, so the duration of a smaller fsync is all fixed latency.
@@ -31,13 +31,13 @@ pub struct DiskMeter {
     /// The last fsync from which the fixed latency was computed.
     reference: Fsync,
     fixed_latency: Duration,
-    /// The longest fsync since it was last taken.
+    /// The longest fsync since the last call of `take_longest_fsync`.
     longest_fsync: Option<Duration>,
     /// Whether a tick has passed since the last timed append.
     is_sample_due: bool,
     samples_millis: VecDeque<u32>,
-    /// The time from queueing to durability, of at most one append per tick. `None` until there are
-    /// enough samples.
+    /// The time from queueing an append until it is durable, sampled at most once per tick. `None`
+    /// until there are enough samples.
     pub latency: Option<DiskLatency>,
     /// Set while the fixed latency is at least [`JITTER`].
     pub high_latency: Option<HighLatencyDisk>,
@@ -81,13 +81,14 @@ impl DiskMeter {
         }
     }
 
-    /// Returns the longest fsync since the last call. An unfinished one counts with its age.
+    /// Returns the duration of the longest fsync since the last call. An fsync that is still in
+    /// progress counts with its elapsed time.
     pub fn take_longest_fsync(&mut self) -> Option<Duration> {
         let age = self.queued.front().map(|first| self.fsync_start(first).elapsed());
         self.longest_fsync.take().max(age)
     }
 
-    /// Returns when the disk has begun the fsync whose first append is `first`.
+    /// Returns the start time of the fsync whose first append is `first`.
     fn fsync_start(&self, first: &QueuedAppend) -> Instant {
         self.last_synced_at.map_or(first.at, |previous| previous.max(first.at))
     }
@@ -103,7 +104,8 @@ impl DiskMeter {
         let rate = |time: Duration| (fsync.bytes as f64 / time.max(JITTER).as_secs_f64()) as u64;
         let mut bytes_per_second = rate(if fsync.bytes <= PAGE_BYTES { fsync.duration } else { transfer });
         if transfer < JITTER {
-            // The disk could have written more in this time.
+            // The transfer was too short to measure, so the disk could have written more in this
+            // time. Keep the previous bandwidth estimate if it is higher.
             bytes_per_second = bytes_per_second.max(self.high_latency.map_or(0, |disk| disk.bytes_per_second));
         }
         let fixed_millis = self.fixed_latency.as_millis() as u64;
@@ -125,8 +127,8 @@ impl DiskMeter {
 }
 
 impl Fsync {
-    /// Returns the duration of an empty fsync, extrapolated from this one and `other`. Returns
-    /// `None` if their sizes are too close for that.
+    /// Estimates the fixed latency: the duration of an empty fsync, extrapolated from this fsync
+    /// and `other`. Returns `None` if their sizes are too similar to extrapolate.
     fn fixed_latency(self, other: Fsync) -> Option<Duration> {
         if self.bytes <= PAGE_BYTES {
             return Some(self.duration);

@@ -1,8 +1,8 @@
 //! The node's side of the disk.
 //!
-//! `durable_log` tracks the appends in flight and the free space. `latency` measures them, and
-//! `hung_disk` notices when they neither complete nor fail. `fetcher` reads old entries for a
-//! follower that is behind.
+//! `durable_log` tracks the appends in flight and the free space. `latency` measures how long the
+//! appends take, and `hung_disk` detects appends that neither complete nor fail. `fetcher` reads
+//! old entries for a lagging follower.
 
 pub mod durable_log;
 pub mod fetcher;
@@ -25,14 +25,15 @@ pub struct Disk {
     pub hung: HungDisk,
 }
 
-/// What the disk reports.
+/// The outcome of a read from the WAL, or an event from the WAL thread.
 pub enum DiskEvent {
     Fetched(FetchOutcome),
     Wal(WalEvent),
 }
 
 impl Disk {
-    /// Waits for the next event. Reads come first, because clients can keep the writes coming.
+    /// Waits for the next event. Completed reads have priority, because a steady stream of client
+    /// writes could otherwise starve them.
     pub async fn next_event(&mut self) -> Option<DiskEvent> {
         tokio::select! {
             biased;
@@ -48,9 +49,11 @@ impl Disk {
         self.hung.tick(&self.wal, core, now);
     }
 
-    /// Tells the WAL handle which followers have a full disk, and how many others store nothing.
+    /// Tells the WAL handle which followers have a full disk, and how many other followers are
+    /// unreachable or have a hung disk.
     pub fn note_full_followers(&mut self, core: &Core, table: &PeerTable, now: Tick) {
-        // Only the leader hears from all members. What a follower knows about a disk may be stale.
+        // Only the leader hears from all members. A follower's view of another member's disk may be
+        // stale, so a follower counts no full disks.
         let own_id = core.status().id;
         let is_follower = |id| core.is_leader() && id != own_id;
         let is_full = |id| table.get(id).health.is_full;

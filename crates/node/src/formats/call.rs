@@ -59,7 +59,7 @@ pub fn ask_members<T: DeserializeOwned + Send + 'static>(
 
     tokio::spawn(async move {
         for (id, request) in requests {
-            // The three results are those of the task, the timeout and the call.
+            // The three nested results come from the task, the timeout and the call.
             if let Ok(Ok(Ok(body))) = request.await
                 && let Ok(response) = serde_json::from_slice(&body)
             {

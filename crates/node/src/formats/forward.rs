@@ -1,9 +1,11 @@
-//! The messages with which a follower forwards writes and leader requests, and the leader responds.
-//! Unlike raft's messages, they never wait for a disk, so a follower also reports a late disk this
-//! way.
+//! The messages that forward writes and leader requests to the leader, and the leader's responses.
 //!
-//! They share the streams of raft's messages. So a link that stalls the writes of a follower also
-//! stalls its heartbeat responses, and a leader that loses a quorum this way steps down.
+//! Unlike raft's messages, these messages never wait for a disk write. A follower therefore also
+//! uses them to report that its disk is slow.
+//!
+//! They share the streams of raft's messages. A link that stalls a follower's writes thus also
+//! stalls that follower's heartbeat responses, and a leader that loses its quorum this way steps
+//! down.
 //!
 //! All have the type `MsgPropose`, but raft never sees them. `index` is the number of the batch or
 //! of the leader request, and `log_term` is the kind of the message.
@@ -40,18 +42,21 @@ const RECEIPT: u64 = 4;
 pub enum Forward {
     /// Asks the leader to append these writes. There is at least one.
     ///
-    /// The leader appends none of them later than `timeout` after their arrival. If they wait for
-    /// its window, it rejects them once only `reserve` is left. Version 0.6 sends no reserve.
+    /// The leader appends no write later than `timeout` after the batch has arrived. If the writes
+    /// are waiting for the leader's window, the leader rejects them once only `reserve` is left of
+    /// the timeout. Version 0.6 sends no reserve.
     Writes { batch: u64, writes: Vec<(RequestId, Bytes)>, timeout: Duration, reserve: Duration },
     /// Lists the rejected writes of a batch. The leader has appended the others.
     Response { batch: u64, rejected: Vec<(RequestId, Rejection)>, admission: Admission },
-    /// Asks the leader's service.
+    /// Carries a leader request to the leader's service.
     LeaderRequest { number: u64, body: Bytes },
-    /// Has the response of the service, if it gave one, and the term in which the sender led.
+    /// Carries the service's response, if there is one, and the term in which the sender was the
+    /// leader.
     LeaderResponse { number: u64, term: u64, body: Option<Bytes> },
-    /// Says that the sender's current write has exceeded an election timeout. Each tick repeats it.
+    /// Reports that the sender's current disk write has exceeded an election timeout. The sender
+    /// repeats the message on each tick.
     LateDisk,
-    /// Says how much of the log has arrived, before a high-latency disk has stored it.
+    /// Reports which entries have arrived, before the sender's high-latency disk has stored them.
     Receipt(Receipt),
 }
 
@@ -70,12 +75,12 @@ pub struct HighLatencyDisk {
     pub bytes_per_second: u64,
 }
 
-/// How a forwarded batch has fared at the leader's window.
+/// The result of a forwarded batch's admission at the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Admission {
-    /// The leader has appended each write, or has rejected it without waiting.
+    /// The leader has appended each write, or has rejected it for a reason other than a timeout.
     Done = 1,
-    /// The rejected writes have waited for as long as they could, so no time is left for a retry.
+    /// The rejected writes ran out of time at the leader, so the follower does not retry them.
     TimedOut = 2,
 }
 
@@ -115,8 +120,8 @@ impl Forward {
 
     /// Decodes a `MsgPropose`. Returns `None` if it is malformed.
     ///
-    /// Each command and each body is copied. Otherwise one that stays in memory would keep the
-    /// whole message alive.
+    /// Each command and each body is copied. A slice that stays in memory would otherwise keep the
+    /// whole message buffer alive.
     pub fn read(message: &Message) -> Option<Forward> {
         let number = message.index;
         let body = || Bytes::copy_from_slice(&message.context);

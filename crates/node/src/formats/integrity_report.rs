@@ -16,18 +16,19 @@ use crate::timer::Tick;
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct IntegrityReport {
     pub member: MemberId,
-    /// The sender's boot number and tick. They order reports that overtake each other.
+    /// The sender's boot number and tick. The receiver uses them to detect reports that arrive out
+    /// of order.
     pub sent_at: (u64, Tick),
     pub header: MessageHeader,
     pub voters: Vec<MemberId>,
     pub faults: Faults,
-    /// How the sender compares with each peer.
+    /// The result of comparing the sender with each peer.
     pub comparisons: BTreeMap<MemberId, Comparison>,
     /// Asks the receiver to verify itself. The number increases with each new request.
     pub request: Option<u64>,
     /// For each member, the number of its last request for which the sender has verified itself.
     pub served: BTreeMap<MemberId, u64>,
-    /// Whether the sender's last attempt could not read its files.
+    /// Whether the sender could not read its files in its last verification.
     #[serde(rename = "cannot_verify", default, skip_serializing_if = "std::ops::Not::not")]
     pub cannot_verify: bool,
 }
@@ -56,7 +57,8 @@ impl IntegrityReport {
                 group.push(other.member);
             }
         }
-        // Different logs may list different voters. Each side could otherwise outvote the other.
+        // Different logs may list different voters, so the group must be a quorum in both lists.
+        // Otherwise each side could outvote the other.
         is_quorum(&group, voters) && is_quorum(&group, &self.voters)
     }
 
@@ -85,7 +87,7 @@ pub type Faults = BTreeMap<FindingKind, String>;
 /// The result of comparing two members.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct Comparison {
-    /// The last index at which they have agreed, or the first one at which they have not.
+    /// The last index at which the members agreed, or the first index at which they differed.
     pub index: u64,
     /// [`FindingKind::Log`], [`FindingKind::State`], or `None` if they agree.
     pub difference: Option<FindingKind>,

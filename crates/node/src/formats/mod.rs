@@ -1,10 +1,11 @@
-//! The node's own formats.
+//! The formats of the log entries and peer messages that the node defines itself.
 //!
 //! `logged_change` and `notice` are the log entries other than writes. Besides raft's messages,
-//! nodes send each other two kinds:
+//! nodes send each other two kinds of message:
 //!
-//! - A `forward` message shares raft's streams, and may be lost like raft's.
-//! - A `call` is a rare request with a response, in JSON. One carries an `integrity_report`.
+//! - A `forward` message shares raft's streams, and may be lost like a raft message.
+//! - A `call` is an infrequent JSON request with a response. One of the calls carries an
+//!   `integrity_report`.
 //!
 //! A new peer message is a variant of one of these. `Node::send` sends a `forward` message, and
 //! `handlers/messages.rs` receives both kinds. A member of the previous version drops a variant

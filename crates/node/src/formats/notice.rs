@@ -16,7 +16,8 @@ pub enum Notice {
     Bootstrap { id: ClusterId, command_format: u32 },
     /// Announces a process of member `id`: its name, its URLs, and the formats that it can apply.
     Member { id: MemberId, process: Process },
-    /// Changes nothing. Its commit shows a leader with a hung disk that the other disks work.
+    /// An entry without effect. If it commits, a leader with a hung disk knows that the other
+    /// members' disks work.
     #[serde(rename = "probe")]
     DiskCheck,
 }

@@ -1,4 +1,4 @@
-//! Handles the results of the work that runs beside the node: the disk's, and that on snapshots.
+//! Handles the results of background disk and snapshot tasks.
 
 use raftkv_base::blocking;
 use tokio::task::JoinError;

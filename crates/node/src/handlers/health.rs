@@ -19,8 +19,8 @@ use crate::reconfiguration::changes::promotion_obstacle;
 /// How long to wait for the reports. A member that does not respond is left out.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A disk counts as too small after this many measurements in a row. A single one can miss the
-/// space of a file that is being deleted.
+/// A disk counts as too small after this many consecutive measurements with too little free space.
+/// A single measurement can miss the space of a file that is being deleted.
 const SHORTFALLS_MIN: u64 = 3;
 
 impl<A: Send + 'static> Node<A> {
@@ -84,7 +84,9 @@ impl<A: Send + 'static> Node<A> {
             symptoms.push(Symptom::DiskLow(disk));
         }
         symptoms.extend(clock_skew(&self.network.peers.status()).map(|seconds| Symptom::ClockSkewed { seconds }));
-        // A change of this member's peer URLs begins at startup, and needs a leader to commit it.
+        // A member starts to change its peer URLs at startup, and needs a leader to commit the
+        // change. So the change is overdue only if a request timeout has passed and there is a
+        // leader.
         if let Some(own) = self.members.pending_move()
             && self.now.ticks_since_start() > self.requests.timeout_ticks
             && self.election.leader().is_some()
@@ -103,7 +105,7 @@ impl<A: Send + 'static> Node<A> {
         symptoms
     }
 
-    /// Returns what keeps this leader from promoting a learner that should vote.
+    /// Returns the symptom that prevents this leader from promoting a learner, if there is one.
     fn learner_symptom(&self, learner: MemberId) -> Option<Symptom> {
         if self.members.check_memory(learner).is_err() {
             return Some(Symptom::LearnerTooSmall { learner });

@@ -24,11 +24,12 @@ use crate::writes::leader::Log;
 use crate::{Node, Stopped};
 
 impl<A: Send + 'static> Node<A> {
-    /// Runs the steps of one iteration. Their order matters: reads come after the writes that they
-    /// must see, and a snapshot after all that it covers.
+    /// Runs the steps of one iteration. Their order matters: the service must get a read after the
+    /// writes that the read must see, and a snapshot request after all entries that the snapshot
+    /// covers.
     ///
-    /// Returns whether to iterate again, because the effects have unblocked a request. It would
-    /// otherwise wait for the next event, which may be a tick.
+    /// Returns whether to iterate again, because the effects have unblocked a request. That request
+    /// would otherwise wait for the next event, which may be as late as the next tick.
     pub(crate) fn iterate(&mut self) -> Result<bool, Stopped> {
         self.propose();
         let Effects { disk_writes, messages, restored, committed, changes, reads } = self.core.handle_ready();
@@ -43,16 +44,18 @@ impl<A: Send + 'static> Node<A> {
     /// Passes the waiting requests and membership changes to raft, or to the leader.
     fn propose(&mut self) {
         let now = self.now;
-        // A single voter has no peers whose events could start its election.
+        // Peer events normally trigger the election at startup. A single voter has no peers, so the
+        // check also runs here.
         let at_tick = false;
         self.election.campaign_at_start(&mut self.core, &self.members, &self.network.table, at_tick);
-        // The next steps forward requests to the leader.
+        // Check for a new leader first, because the next steps forward requests to the leader.
         self.note_leadership();
         self.disk.note_full_followers(&self.core, &self.network.table, now);
         self.changes.respond(&self.core);
-        // A request that stays here until its deadline is certainly not applied.
+        // A member with a hung disk proposes nothing, because it could not apply the entries. A
+        // request that is never proposed can be rejected as not applied at its deadline.
         if self.disk.hung.hangs() {
-            // Their senders keep these writes for the next leader.
+            // The followers keep the rejected writes, and retry them with the next leader.
             self.requests.proposals.reject_forwarded(Rejection::DiskHung);
         } else {
             let mut log = Log { core: &mut self.core, wal: &mut self.disk.wal, members: &self.members };
@@ -123,7 +126,7 @@ impl<A: Send + 'static> Node<A> {
     ) -> Result<bool, Stopped> {
         let had_cluster_id = self.members.cluster_id().is_some();
         let has_changes = !changes.is_empty();
-        // A received snapshot replaces the state before any later entry is applied.
+        // A received snapshot must replace the state before any later entry is applied.
         if let Some(metadata) = restored {
             self.add_snapshot(&metadata);
         }
@@ -147,7 +150,10 @@ impl<A: Send + 'static> Node<A> {
         self.network.connect_members(&mut self.members);
     }
 
-    /// Updates the membership entry by entry, because a snapshot records it at an exact index.
+    /// Adds the committed entries to the batch for the service.
+    ///
+    /// The membership is updated entry by entry, because a snapshot records the membership at an
+    /// exact index.
     fn add_entries(&mut self, committed: Vec<Entry>, changes: Vec<(u64, ConfChangeV2)>) -> Result<(), Stopped> {
         let mut changes = changes.into_iter().peekable();
         for entry in committed {
@@ -189,7 +195,8 @@ impl<A: Send + 'static> Node<A> {
             self.service.commits.note_joined();
         }
         info!(id = change.member().0, "members changed: {}", change.with_https(self.members.is_https()));
-        // A joining member also applies old replacements, which deserve no new warning.
+        // A joining member also applies past replacements, which should not be logged as new
+        // warnings.
         if let ClusterChange::Join(JoinRequest { id, replaces: Some(old), .. }) = change
             && !was_joining
         {
@@ -208,16 +215,17 @@ impl<A: Send + 'static> Node<A> {
         self.requests.proposals.retry_now();
     }
 
-    /// Releases the reads whose index is among the commits so far, and the confirmed leader
-    /// requests. `reads` are the new responses to read-index requests.
+    /// Releases the reads whose read index has been published, and the confirmed leader requests.
+    /// `reads` are the new responses to read-index requests.
     ///
-    /// Returns whether other reads have waited for these responses to make their own request.
+    /// Returns whether these responses have unblocked the next read-index request, for which other
+    /// reads are waiting.
     fn release_reads(&mut self, reads: Vec<ReadState>) -> bool {
         let has_responses = !reads.is_empty();
         let released = self.requests.reads.release(reads, self.service.commits.published());
         if !released.is_empty() {
-            // A leader has responded, so it has compared this member's log. Stale reads wait for
-            // that after a restart.
+            // A leader has responded, so it has compared this member's log with its own. After a
+            // restart, stale reads wait for that comparison.
             self.integrity.checks.is_unconfirmed.store(false, Ordering::Release);
         }
         let is_loading = self.service.commits.is_loading();
@@ -233,14 +241,16 @@ impl<A: Send + 'static> Node<A> {
         has_responses && self.requests.reads.need_request(self.now)
     }
 
-    /// Requests the snapshots that are due or that followers need, and frees or fetches old entries.
+    /// Requests the snapshots that are due or that followers need, and frees or fetches old
+    /// entries.
     fn maintain(&mut self, snapshot_messages: Vec<Message>) {
         let now = self.now;
         self.snapshotter.take_if_due(&self.core, &self.members, &mut self.service.commits, &self.disk.wal, now);
         for message in snapshot_messages {
             let to = MemberId(message.to);
             if self.network.table.get(to).health.is_hung {
-                // The transfer would stall, so it fails without a copy of the state.
+                // A transfer to a hung follower would stall. Report it as failed right away, which
+                // avoids copying the state.
                 self.snapshotter.sender.on_sent(to, false, &mut self.core, now);
             } else {
                 self.snapshotter.copy_for(message, &mut self.core, &self.members, &mut self.service.commits);

@@ -73,7 +73,8 @@ impl<A: Send + 'static> Node<A> {
             PeerEvent::SnapshotSent { peer, delivered } => {
                 self.snapshotter.sender.on_sent(peer, delivered, &mut self.core, self.now);
             }
-            // The snapshot was a copy of this member's state, so that state may be corrupt.
+            // A follower has rejected a snapshot of this member's state. That state may be corrupt,
+            // so verify it early.
             PeerEvent::SnapshotRejected => self.integrity.verifier.expedite(),
             PeerEvent::Join { change, reply } => self.on_request(Request::Reconfigure { change, reply }),
             PeerEvent::Call { body, reply } => self.on_call(&body, reply),
@@ -84,8 +85,8 @@ impl<A: Send + 'static> Node<A> {
                     self.network.connect_members(&mut self.members);
                 }
             }
-            // A peer already has a cluster. This member stops, to decide again how to start, only
-            // if its own log is still unused.
+            // A peer already belongs to a cluster. If this member's log is still unused, the member
+            // stops, so that its next start can join that cluster.
             PeerEvent::Preempted { by }
                 if self.members.vote_guard.is_fresh() && self.members.cluster_id().is_none() =>
             {
@@ -113,7 +114,8 @@ impl<A: Send + 'static> Node<A> {
             PeerEvent::StreamOpened { peer } => {
                 self.network.table.note_attached(peer);
                 self.on_messages_lost(peer);
-                // The peer's response resumes its replication without waiting for a tick.
+                // Send heartbeats now, because the peer's response resumes replication to that
+                // peer. Otherwise replication would wait for the next tick.
                 self.core.send_heartbeats();
                 self.election.campaign_at_start(&mut self.core, &self.members, &self.network.table, false);
             }
@@ -144,16 +146,17 @@ impl<A: Send + 'static> Node<A> {
         }
     }
 
-    /// Handles a stream to or from `peer` that has broken, or that has just opened. Messages are
-    /// dropped while there is none.
+    /// Retries the requests to the leader after a stream to or from the leader has broken or
+    /// opened. The transport drops messages while there is no stream, so requests may have been
+    /// lost.
     fn on_messages_lost(&mut self, peer: MemberId) {
         if Some(peer) == self.election.leader() {
             self.requests.messages_lost(self.now);
         }
     }
 
-    /// Treats a part of the leader's message as a heartbeat, and a part of a follower's message as
-    /// the response to one.
+    /// Handles a message that has only partly arrived. A part from the leader counts as a
+    /// heartbeat, and a part from a follower counts as a heartbeat response.
     ///
     /// On a slow link, a large message fills the router's queue, which delays or drops heartbeats.
     /// The follower must not campaign then, and it must respond, or the leader would lose its
@@ -181,7 +184,8 @@ impl<A: Send + 'static> Node<A> {
             }
             Some(Forward::Receipt(receipt)) => self.requests.proposals.on_receipt(from, receipt),
             Some(Forward::LeaderRequest { number, body }) => {
-                // A change of leader drops the earlier leader requests, so it must be noted first.
+                // Check for a new leader first. A change of leader drops all earlier leader
+                // requests, so noticing the change later would drop this request too.
                 self.note_leadership();
                 if self.member_rejection().is_none() {
                     self.requests.leader_requests.on_request(from, number, body, &self.core, &mut self.requests.reads);
@@ -202,7 +206,8 @@ impl<A: Send + 'static> Node<A> {
             return Ok(());
         }
         self.network.table.note_health(from, packet.header.health);
-        // An append may have waited behind other entries, so its header can be seconds old.
+        // Ignore the applied index in the header of an append. An append may have been queued
+        // behind other entries, so its header can be seconds old.
         if let Some(hashes) = packet.header.hashes.filter(|_| packet.message.msg_type != MessageType::MsgAppend) {
             self.network.table.note_applied(from, hashes.index);
         }
@@ -244,8 +249,11 @@ impl<A: Send + 'static> Node<A> {
         Ok(())
     }
 
-    /// Passes a valid message to the core, unless this member may not vote yet, or lacks the disk,
-    /// the memory or the service for what the message asks.
+    /// Passes a valid message to the core, unless this member cannot act on it.
+    ///
+    /// A member that may not vote yet holds vote requests back. It refuses a leadership transfer if
+    /// it may not vote, or if its disk is slow or its service is hung. It drops an append for which
+    /// it lacks disk space or memory.
     #[inline]
     fn step_if_able(&mut self, message: Message) {
         let from = MemberId(message.from);
@@ -301,7 +309,8 @@ impl<A: Send + 'static> Node<A> {
                 self.count_rejected(reason);
                 Ok(())
             }
-            // This directory never held the entries, so another directory acknowledged them.
+            // This data directory is new and never held the entries, so the member must have
+            // acknowledged them with another directory.
             AdmitError::DataLost { last, .. } if self.members.vote_guard.is_fresh() && last == BOOTSTRAP.index => {
                 Err(Stopped::OtherDirectory { peer: from, is_new: true })
             }
@@ -322,9 +331,9 @@ impl<A: Send + 'static> Node<A> {
             return true;
         }
 
-        // Uncommitted entries do not count, because only a later entry may be able to commit them.
-        // The committed entries that wait to be applied may take all of the log's memory, because
-        // they pile up while a snapshot is installed.
+        // Uncommitted entries do not count toward the memory limit, because committing them may
+        // require a later entry. Committed entries that wait to be applied may use all of the log's
+        // memory, because they accumulate while a snapshot is being installed.
         let queued_bytes = self.disk.wal.queued_bytes();
         let has_memory = queued_bytes <= self.snapshotter.policy().in_flight_bytes_max()
             && queued_bytes + self.service.commits.backlog_bytes() as u64 <= self.snapshotter.policy().memory_bytes_max;

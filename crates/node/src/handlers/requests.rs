@@ -31,8 +31,8 @@ impl<A: Send + 'static> Node<A> {
                     self.on_request(request);
                 }
             }
-            // A change may be the remedy for a full disk or an overload, so neither rejects it. The
-            // same holds for a change that a follower forwards.
+            // A membership change may be the remedy for a full disk or an overload, so it is
+            // accepted in both conditions. The same holds for a change that a follower forwards.
             Request::Reconfigure { change, reply } => match self.write_rejection(|| Space::Frees) {
                 None | Some(Rejection::Busy) => self.changes.accept(change, reply, deadline),
                 Some(rejection) => channel::respond(reply, Err(ChangeFailure::Rejected(rejection))),
@@ -49,9 +49,11 @@ impl<A: Send + 'static> Node<A> {
         }
     }
 
-    /// Queues forwarded writes for the log, or rejects them all.
+    /// Queues a follower's batch for the log. Rejects the whole batch if this member cannot accept
+    /// writes, and rejects any command that cannot be decoded.
     pub(crate) fn on_forwarded_writes(&mut self, mut batch: ForwardedBatch) {
-        // A change of leader returns the earlier batches, so it must be noted first.
+        // Check for a new leader first. A change of leader rejects all queued batches, so noticing
+        // the change later would reject this batch too.
         self.note_leadership();
         if let Some(rejection) = self.forward_rejection(&batch) {
             batch.reject(rejection);
@@ -75,7 +77,8 @@ impl<A: Send + 'static> Node<A> {
             self.count_rejected("forwarded command");
             return Some(Rejection::NotUnderstood { member: self.settings.id });
         }
-        // `Space::Frees` skips the check for a full disk, which each command must still pass.
+        // `Space::Frees` skips the check for a full disk here. The leader checks each command
+        // separately before it appends the command.
         let is_leader = self.core.is_leader();
         self.write_rejection(|| Space::Frees).or((!is_leader).then_some(Rejection::NoLeader))
     }

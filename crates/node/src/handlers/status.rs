@@ -1,8 +1,8 @@
 //! Builds the responses to status requests.
 //!
-//! Two of them need calls to peers. Only the leader knows each member's *lag*: the number of
-//! entries that it lacks. Only each member itself knows its *position*: how far it has stored and
-//! applied.
+//! Two kinds of request need calls to peers. A member's *lag* is the number of entries that it
+//! lacks, which only the leader knows. A member's *position* is how far it has stored and applied
+//! the log, which only that member knows.
 
 use std::time::Duration;
 

@@ -57,7 +57,8 @@ impl<A: Send + 'static> Node<A> {
         if self.disk.hung.is_late() {
             let id = self.settings.id;
             self.network.table.note_late_disk(id, self.now);
-            // Raft's messages cannot tell the leader, because they may be waiting for this disk.
+            // Report the slow disk in a separate message, because raft's messages may be waiting
+            // for this very disk.
             if let Some(leader) = self.election.leader().filter(|leader| *leader != id) {
                 self.send(vec![Forward::LateDisk.into_message(id, leader)]);
             }
@@ -71,7 +72,8 @@ impl<A: Send + 'static> Node<A> {
             &self.network.table,
         );
         self.network.table.note_hung_service(self.service.hung.should_not_lead());
-        // This member must still campaign in the end, because it may have the only up-to-date log.
+        // The campaign is only delayed, not prevented, because this member may have the only
+        // up-to-date log.
         self.core.delay_campaigns(self.settings.is_last_resort || self.service.hung.is_late());
     }
 
@@ -98,7 +100,8 @@ impl<A: Send + 'static> Node<A> {
     }
 
     fn advance_election_clock(&mut self) {
-        // A candidate must be able to persist its vote.
+        // A candidate must be able to persist its vote, so a follower's election clock stops while
+        // its disk is slow.
         if self.core.is_leader() || !self.disk.hung.is_late() {
             self.election.tick(&mut self.core, &self.members, &self.network.table, self.now);
         }

@@ -35,9 +35,9 @@ pub struct PeerDifference {
 pub struct Comparisons {
     checks: Arc<StateChecks>,
     peers: BTreeMap<MemberId, Recorded>,
-    /// The peers that differ from this member while a quorum has agreed with this member. This
-    /// cannot be recomputed later, because the comparison with a member of that quorum is forgotten
-    /// when it restarts.
+    /// The peers that differ from this member at an index at which a quorum has agreed with this
+    /// member. The set is stored because it cannot be recomputed later: the comparison with a
+    /// member of that quorum is forgotten when that member restarts.
     at_fault: BTreeSet<MemberId>,
 }
 
@@ -81,8 +81,8 @@ impl Comparisons {
         self.record(peer, Comparison { index: index.min(status.last + 1), difference }, now);
     }
 
-    /// Checks the part of an append that overlaps the log. `hash` is that of the leader's log
-    /// before the entries.
+    /// Compares the part of an append that overlaps this member's log. `hash` is the leader's log
+    /// hash just before the appended entries.
     pub fn compare_append(&mut self, append: &Message, hash: u64, core: &Core, now: Tick) {
         let status = core.status();
         if append.get_msg_type() != MessageType::MsgAppend || append.term < status.term {
@@ -107,8 +107,8 @@ impl Comparisons {
         }
     }
 
-    /// Adopts the peer's result if it is for a later entry. Often only the member that is ahead has
-    /// the hashes to compare.
+    /// Adopts the peer's comparison result if it is for a later entry than this member's result.
+    /// Often only the member that is ahead has the hashes to compare.
     pub fn adopt(&mut self, peer: MemberId, theirs: Comparison, now: Tick) {
         if self.peers.get(&peer).is_none_or(|own| own.comparison.index < theirs.index) {
             self.record(peer, theirs, now);
@@ -122,7 +122,8 @@ impl Comparisons {
         let replaces_known = match new.difference {
             // An agreement at an earlier entry says nothing new.
             None => new.index >= known.index,
-            // The first difference of a kind stays. Different logs also explain different states.
+            // Keep the first difference of each kind. A log difference is never replaced by a state
+            // difference, because different logs also explain different states.
             Some(_) => known.difference != new.difference && known.difference != Some(FindingKind::Log),
         };
         if replaces_known {

@@ -1,7 +1,8 @@
 //! Keeps the findings of all members for log messages, the status and the metrics.
 //!
-//! A *finding* records that a member has failed an integrity check. It is *open* until the member
-//! passes again. A member at fault may exit within a second, so its peers record its findings, too.
+//! A *finding* records that a member has failed an integrity check. The finding is *open* until the
+//! member passes the check again. A faulty member may exit within a second, so its peers record its
+//! findings, too.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -6,13 +6,14 @@
 //! entry that is no longer in memory, they compare its [*term hash*](TermHashes) instead.
 //!
 //! A peer's hashes arrive in message headers, in integrity reports and in handshakes.
-//! [`compare_logs`] judges them all. A snapshot has its own hashes, for [`continues_log`].
+//! [`compare_logs`] checks the hashes from all three sources. A snapshot carries its own hashes,
+//! which [`continues_log`] checks.
 
 use raftkv_wal::snapshot::{Meta, TermHashes};
 
 use crate::core::Core;
 
-/// What a peer has said about one entry of its log.
+/// The term and the hashes that a peer has reported for one entry of its log.
 #[derive(Debug, Clone, Copy)]
 pub struct PeerEntry {
     pub index: u64,
@@ -67,8 +68,8 @@ pub fn term_hash(own: &TermHashes, index: u64) -> u64 {
 
 /// Whether a snapshot may replace this member's log, which is published up to `published`.
 ///
-/// The sender has usually compared the logs already. But its snapshot may be meant for an earlier
-/// process of this member, which had other files.
+/// The sender has usually compared the logs already. But the snapshot may have been meant for an
+/// earlier process of this member, which had different files.
 pub fn continues_log(core: &Core, published: u64, snapshot: &Meta) -> bool {
     // After a crash, the last entries may be committed without this member knowing that.
     let recorded = snapshot.term_hashes.iter().map(|hash| (hash.index, hash.term, hash.log_hash));

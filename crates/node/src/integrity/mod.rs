@@ -1,13 +1,14 @@
-//! Finds a member whose log, state or files are wrong, and decides what it does about that.
+//! Detects a member whose log, state or files are corrupt, and decides how that member reacts.
 //!
 //! For example, members 1 and 2 are restored from old VM snapshots, and member 3 returns:
 //!
-//! 1. The first message from the leader has another log hash (`comparisons`). Member 3 ignores the
-//!    leader, and serves no reads.
-//! 2. It exchanges reports with all members (`reports`), and learns that 1 and 2 agree. They are a
-//!    quorum, so member 3 is *outvoted*. All three record that (`findings`).
-//! 3. It asks the others to verify their memory and their files (`verifier`). They pass, and member
-//!    3 stops.
+//! 1. The first message from the leader has a different log hash (`comparisons`). Member 3 ignores
+//!    the leader, and serves no reads.
+//! 2. Member 3 exchanges reports with all members (`reports`), and learns that members 1 and 2
+//!    agree. They are a quorum, so member 3 is *outvoted*. All three members record that
+//!    (`findings`).
+//! 3. Member 3 asks the other members to verify their memory and their files (`verifier`). Both
+//!    pass, and member 3 stops.
 //!
 //! A *fault* is a check that fails on this member now. A *finding* is the record of a fault, which
 //! all members keep. The *verdict* is the decision that this member must stop. A *loss* is a
@@ -55,7 +56,8 @@ const UNCONFIRMED_TIMEOUTS: u64 = 2;
 /// Ticks for which a member that has lost entries waits for the leader to compare their logs.
 const COMPARISON_TICKS_MAX: u64 = 10;
 
-/// Failed repairs of the files after which a member counts as corrupt, and avoids leading.
+/// The number of failed file repairs after which a member counts as corrupt, and avoids becoming
+/// the leader.
 const FILE_REPAIRS_MAX: u32 = 2;
 
 /// The integrity checks of a member. Times are in ticks.
@@ -72,7 +74,7 @@ pub struct Integrity {
     faults: Faults,
     /// Whether the members of a quorum agree with each other, and differ from this member.
     is_outvoted: bool,
-    /// The number of this member's last request that all members verify themselves.
+    /// The number of the last verification request that this member has issued to all members.
     last_request: u64,
     /// Set while this member has a fault that needs a restart. It is the number of the verification
     /// request that a quorum must pass before this member stops.
@@ -125,7 +127,8 @@ impl Integrity {
         self.fault_request.is_some() || self.verifier.file_failures > FILE_REPAIRS_MAX
     }
 
-    /// Whether bad files were set aside, and the state is good enough to replace them.
+    /// Whether corrupt files were set aside, and new files can be written from the in-memory state.
+    /// That requires that the member has no other fault.
     pub fn needs_new_files(&self) -> bool {
         let has_only_file_fault = self.verifier.faults.keys().eq([&FindingKind::File]);
         self.verifier.may_repair && has_only_file_fault && self.fault_request.is_none()
@@ -141,10 +144,12 @@ impl Integrity {
         self.comparisons.difference(peer).is_some_and(|difference| difference.kind == FindingKind::Log)
     }
 
-    /// Records a loss. The node then drops all raft messages until the logs are compared.
+    /// Records a leader's claim that this member has lost entries. The node then drops all raft
+    /// messages until the logs are compared.
     ///
-    /// A member that was rolled back alone has a prefix of the leader's log, and may rejoin. A
-    /// majority that was rolled back may have acknowledged other writes since, and must keep them.
+    /// The comparison distinguishes two cases. If only this member was rolled back, its log is a
+    /// prefix of the leader's log, and it may rejoin. If a majority was rolled back, that majority
+    /// may have acknowledged other writes since, and must keep them.
     pub fn on_loss(&mut self, loss: Loss) {
         self.loss.get_or_insert(loss);
     }
@@ -155,15 +160,15 @@ impl Integrity {
         self.loss.is_some()
     }
 
-    /// Resolves a loss once the logs are compared, or the time for that is up.
+    /// Resolves a loss once the logs are compared, or the comparison has timed out.
     fn check_loss(&mut self, now: Tick) -> Result<(), Stopped> {
         let Some(Loss { leader, since, .. }) = self.loss else { return Ok(()) };
         let is_compared = self.contradicts(leader) || self.comparisons.agrees_at(leader, self.checks.applied());
         if is_compared || now - since >= COMPARISON_TICKS_MAX { self.resolve_loss() } else { Ok(()) }
     }
 
-    /// Fails if this member has lost entries, unless its log contradicts that leader's. A quorum
-    /// then decides between the two logs.
+    /// Fails with `DataLost` if a leader has claimed a loss, unless this member's log contradicts
+    /// that leader's log. In that case, a quorum decides between the two logs.
     pub fn resolve_loss(&mut self) -> Result<(), Stopped> {
         let Some(Loss { leader, commit, last, .. }) = self.loss else { return Ok(()) };
         if self.contradicts(leader) {
@@ -184,7 +189,8 @@ impl Integrity {
         let Some(PeerDifference { kind, since, .. }) = self.comparisons.difference(from) else { return true };
         self.update_diverged(core);
 
-        // Raft would count this member as having entries that it lacks, and overwrite its data.
+        // Drop all messages from a peer with a different log. Raft would count this member as
+        // having entries that it lacks, and would overwrite this member's data.
         if kind == FindingKind::Log {
             return false;
         }
@@ -192,7 +198,8 @@ impl Integrity {
         // The logs agree, but the states differ.
         match message.get_msg_type() {
             MessageType::MsgAppend => !self.is_outvoted,
-            // Reads wait for a verdict, but not forever: if all states differ, there will be none.
+            // Reads wait for a verdict, but only for a limited time. If the states of all members
+            // differ, there will never be a verdict.
             MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => {
                 !self.is_outvoted && now - since >= VERDICT_TIMEOUTS * self.election_ticks
             }
@@ -206,7 +213,7 @@ impl Integrity {
         self.verifier.forget_request(peer);
     }
 
-    /// Makes all members verify themselves.
+    /// Asks all members, including this one, to verify their memory and their files.
     pub fn verify_all(&mut self, reply: oneshot::Sender<Verification>, now: Tick) {
         self.last_request += 1;
         self.verifier.request(self.id, self.last_request);
@@ -317,8 +324,8 @@ impl Integrity {
     /// Collects this member's faults from its last verification, the check for a moved data
     /// directory, and the comparisons with its peers.
     ///
-    /// A difference counts as this member's fault if it is outvoted, or if no quorum has agreed
-    /// with it within an election timeout.
+    /// A difference counts as this member's fault if this member is outvoted, or if no quorum has
+    /// agreed with this member within an election timeout.
     fn update_faults(&mut self, core: &Core, now: Tick) {
         let recent_reports = self.reports.since(now.earlier_by(self.election_ticks));
         let outvoted = self.outvoted(&recent_reports, core);
@@ -352,7 +359,8 @@ impl Integrity {
         }
     }
 
-    /// Tells the handles whether clients may see this member's state.
+    /// Updates the shared flag that says whether this member has diverged. While the flag is set,
+    /// clients must not see this member's state.
     fn update_diverged(&self, core: &Core) {
         let is_undecided =
             |difference: PeerDifference| difference.kind == FindingKind::Log && !difference.is_peer_at_fault;
@@ -379,7 +387,8 @@ impl Integrity {
         None
     }
 
-    /// Returns why this member must stop, once a quorum of others has passed its verification.
+    /// Returns why this member must stop, if it must. There is a verdict only after a quorum of
+    /// other members has passed the verification that this member requested.
     fn verdict(&self, core: &Core, now: Tick) -> Option<Stopped> {
         let request = self.fault_request?;
         let mut verified = self.reports.since(now.earlier_by(self.election_ticks));

@@ -24,9 +24,9 @@ use crate::timer::{Tick, ticks};
 const RETRY_TICKS_MIN: u32 = 10;
 const RETRY_TICKS_MAX: u32 = RETRY_TICKS_MIN << 16;
 
-/// A member that finds its state corrupt restarts to reload it, and records that restart on disk.
-/// After this many intervals, a successful memory check clears the record. Until then, another
-/// corruption counts as a recurrence.
+/// A member that finds its state corrupt restarts to reload the state, and records that restart on
+/// disk. After this many verification intervals, a successful memory check clears the record. Until
+/// then, another corruption counts as a recurrence.
 const RELOADED_INTERVALS: u64 = 2;
 
 /// Runs one verification at a time. Verifications are numbered from 1, and times are in ticks.
@@ -47,7 +47,7 @@ pub struct Verifier {
     pub file_failures: u32,
     /// Whether the last verification has set bad files aside, so that new ones may replace them.
     pub may_repair: bool,
-    /// Why the last attempt could not read the files. It does not count as completed.
+    /// Why the last attempt could not read the files. Such an attempt does not count as completed.
     pub error: Option<String>,
     bad_file_backoff: Backoff,
     /// Delays the retry after an attempt that was aborted or could not read the files.
@@ -125,7 +125,8 @@ impl Verifier {
         served.map(|(member, request)| (*member, request.number)).collect()
     }
 
-    /// Starts a verification if one is due. `snapshot` is the one that a restart would load.
+    /// Starts a verification if one is due. `snapshot` is the position of the snapshot that a
+    /// restart would load.
     pub fn start_if_due<A>(&mut self, commits: &mut Commits<A>, snapshot: LogPosition, now: Tick) {
         if now < self.due_at || !self.is_idle() {
             return;

@@ -32,9 +32,9 @@ pub struct Election {
     detector: FailureDetector,
     /// Remaining fast ticks. The election clock runs faster until they are used up.
     fast_ticks: usize,
-    /// The leader and term for which a refused connection has last sped up an election.
+    /// The last leader and term for which a refused connection sped up an election.
     reported_gone: Leadership,
-    /// Whether this member has neither known a leader nor run its one startup campaign.
+    /// True until this member learns of a leader or runs its single startup campaign.
     is_starting: bool,
     /// The term that the last leadership transfer to this member would start.
     transferred_term: u64,
@@ -94,9 +94,10 @@ impl Election {
 
     /// Campaigns at startup, as soon as a quorum is connected and has no leader.
     ///
-    /// Only the connected voter with the lowest ID does so. If a voter with a lower ID may still
-    /// connect, this member waits for a call with `at_tick`, which the next tick makes.
-    /// Randomized timeouts remain the fallback, also if this member lets others campaign first.
+    /// Only the connected voter with the lowest ID campaigns. If a voter with a lower ID may still
+    /// connect, this member waits until the next tick, which calls this method with `at_tick` set.
+    /// The randomized election timeout remains the fallback. A member that lets other voters
+    /// campaign first relies on that timeout alone.
     pub fn campaign_at_start(&mut self, core: &mut Core, members: &Members, table: &PeerTable, at_tick: bool) {
         if !self.is_starting || !members.may_vote() || core.campaigns_late() {
             return;
@@ -113,8 +114,8 @@ impl Election {
     /// missed heartbeats.
     ///
     /// The evidence can be wrong, for example if a firewall rejects connections. The other members
-    /// then still hear from the leader and deny their votes. This happens once per term, so a false
-    /// alarm cannot keep disrupting the cluster.
+    /// then still hear from the leader and deny their votes. A member speeds up an election this
+    /// way at most once per term, so a false alarm cannot keep disrupting the cluster.
     pub fn on_leader_gone(&mut self, core: &mut Core, members: &Members) {
         if self.reported_gone != self.leadership && may_campaign(core, members) {
             info!(leader = MemberId::or_zero(self.leader()), "the leader's process has stopped");
@@ -155,7 +156,7 @@ impl Election {
         self.transferred_term = term + 1;
     }
 
-    /// Publishes term and leader if they changed, and returns them.
+    /// Publishes and returns the term and the leader, if either has changed.
     pub fn publish_change(&mut self, core: &Core) -> Option<Leadership> {
         let status = core.status();
         let is_transferred = status.leader == Some(self.id) && status.term == self.transferred_term;
@@ -344,7 +345,7 @@ mod tests {
         assert_eq!(core.role(), RaftRole::Follower);
     }
 
-    /// Its data directory may have been wiped, and with it the votes.
+    /// A fresh member's data directory may have been wiped, together with the record of its votes.
     #[test]
     fn fresh_member_calls_no_election() {
         for is_fresh in [true, false] {

@@ -4,10 +4,10 @@
 //! clusters never have such pauses. So a follower suspects the leader after a shorter *early
 //! timeout*, but only while heartbeats are regular.
 //!
-//! With the defaults, four ticks without a message make the leader a suspect. After a heartbeat
-//! that is 50 ms late, the follower relies on the election timeout for the next minute. A leader
-//! that freezes without such a warning is replaced, even if it would have resumed within the
-//! timeout.
+//! With the defaults, the follower suspects the leader after four ticks without a message. After a
+//! heartbeat that is 50 ms late, the follower relies on the election timeout for the next minute. A
+//! leader that freezes without an earlier late heartbeat is replaced, even if it would have resumed
+//! within the election timeout.
 
 use std::time::Duration;
 
@@ -24,7 +24,8 @@ const EARLY_TIMEOUT_MIN: Duration = Duration::from_millis(400);
 /// a single late heartbeat is never suspicious.
 pub const EARLY_TIMEOUT_TICKS_MIN: u64 = 4;
 
-/// Election timeouts for which heartbeats must be regular after a late one.
+/// After a late heartbeat, heartbeats must be regular for this many election timeouts before the
+/// early timeout applies again.
 const REGULAR_TIMEOUTS: u64 = 60;
 
 /// Watches how regularly a follower hears from its leader.
@@ -40,8 +41,8 @@ pub struct FailureDetector {
     watched: Leadership,
     /// When the current gap began. Ticks are too coarse to measure it.
     gap_start: Instant,
-    /// Remaining ticks with a message from the leader before the early timeout applies. At startup,
-    /// this is one election timeout.
+    /// How many more ticks must bring a message from the leader before the early timeout applies.
+    /// At startup, this is one election timeout.
     regular_ticks_needed: u64,
 }
 
@@ -80,7 +81,8 @@ impl FailureDetector {
 
     /// Begins a tick. Returns true if the leader has just become a suspect.
     ///
-    /// The time since its last message is in ticks, because they stop while this member is paused.
+    /// `idle_ticks` is the time since the leader's last message. It is measured in ticks, because
+    /// ticks stop while this member itself is paused.
     pub fn tick(&mut self, idle_ticks: u64) -> bool {
         if idle_ticks == 0 {
             self.regular_ticks_needed = self.regular_ticks_needed.saturating_sub(1);

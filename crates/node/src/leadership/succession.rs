@@ -4,24 +4,27 @@
 //!
 //! The main rule is that a leader transfers leadership to a voter that has a higher priority and
 //! has caught up. Each message reports its sender's health, from which the leader derives the
-//! sender's [`LeaderPriority`]. Elections ignore priority, because the voter with the lowest one
-//! may have the only up-to-date log.
+//! sender's [`LeaderPriority`]. Elections ignore priority, because the voter with the lowest
+//! priority may have the only up-to-date log.
 //!
-//! One backoff per member prevents flapping. For example, member 1 has a disk that stalls under a
-//! leader's load, and the other members are configured to lead only as a last resort. Member 2
+//! A backoff for each member prevents flapping. For example, member 1 has a disk that stalls under
+//! a leader's load, and the other members are configured to lead only as a last resort. Member 2
 //! takes over, and sees that member 1 had a slow disk. Although that disk recovers at once, member
-//! 2 does not transfer leadership back for one minute, the next time for two, and so on up to an
-//! hour. The same applies to a leader that was unreachable, and to the target of a failed transfer.
+//! 2 does not transfer leadership back for one minute. The backoff doubles with each repetition, up
+//! to an hour. The same backoff applies to a leader that was unreachable, and to the target of a
+//! failed transfer.
 //!
 //! Each member tracks the backoffs of the others, because a member that crashes would forget its
 //! own.
 //!
-//! A leader whose commits are overdue also transfers leadership if another voter reaches more
-//! members. For example, its disk hangs, and its link to member 3 is broken. Member 2 responds to
-//! its heartbeats, so it keeps its quorum, but only members 2 and 3 together can store entries.
+//! The second rule is that a leader whose commits are overdue transfers leadership if another voter
+//! is connected to more members. For example, the leader's disk hangs, and its link to member 3 is
+//! broken. Member 2 responds to heartbeats, so the leader keeps its quorum. But only members 2 and
+//! 3 together can store entries on a majority.
 //!
-//! Neither rule applies while the disks of a majority stall. No successor could collect votes, so
-//! the transfer would cost the cluster its leader, and with it the reads and the lease renewals.
+//! Neither rule applies while the disks of a majority stall, because no successor could collect
+//! votes. The transfer would leave the cluster without a leader, which would also stop reads and
+//! lease renewals.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -44,7 +47,8 @@ const SLOW_MILLIS_MIN: u32 = 50;
 
 /// The highest append latency at which an optional leadership transfer takes place. A leader that
 /// can still store writes transfers leadership only if its successor and a majority are this fast.
-/// An election pauses writes for several fsyncs, and may never end if one exceeds its timeout.
+/// An election pauses writes for several fsyncs, and may never finish if an fsync takes longer than
+/// the election timeout.
 const ELECTABLE_MILLIS_MAX: u32 = 250;
 
 /// The length of a backoff, in election timeouts.
@@ -56,13 +60,13 @@ const BACKOFF_TIMEOUTS_MAX: u64 = 3600;
 pub struct Succession {
     /// The commit index, sampled once per election timeout.
     sampled_commit: u64,
-    /// The sample before that. A member that has this entry counts as caught up.
+    /// The previous sample of the commit index. A member that has this entry counts as caught up.
     caught_up_index: u64,
     /// Whether this member's disk was slow at the last tick.
     is_slow: bool,
     /// Since when a higher-priority voter could have taken over from this leader.
     outranked_since: Option<Tick>,
-    /// When this leader may follow a failed transfer with another one.
+    /// The earliest tick at which this leader may retry after a failed transfer.
     retry_at: Tick,
     /// When this member may next transfer leadership to a better connected voter.
     better_connected_retry_at: Tick,
@@ -70,7 +74,8 @@ pub struct Succession {
     successor: Option<MemberId>,
     /// The last known leader.
     last_leader: Option<MemberId>,
-    /// Whether that leader was still reachable when its leadership ended, or during the election.
+    /// Whether the last known leader was still reachable when its leadership ended, or during the
+    /// election.
     was_reachable: bool,
     backoffs: BTreeMap<MemberId, BackoffPeriod>,
 }
@@ -103,8 +108,8 @@ impl Succession {
     /// Transfers leadership to a voter that has stored the uncommitted entries, and is connected to
     /// more voters than this leader.
     ///
-    /// That may not help, because the additional voters may be unable to store entries, too. So
-    /// each member tries it at most once per `BACKOFF_TIMEOUTS_MIN`.
+    /// The transfer may not help, because the additional voters may also be unable to store
+    /// entries. So each member attempts such a transfer at most once per `BACKOFF_TIMEOUTS_MIN`.
     pub fn transfer_to_better_connected(&mut self, core: &mut Core, table: &PeerTable, now: Tick) {
         if now < self.better_connected_retry_at || core.is_transferring() || table.is_majority_stalled(core, now) {
             return;
@@ -153,8 +158,8 @@ impl Succession {
         self.transfer_among(&others, core, table, now).is_some()
     }
 
-    /// Starts an operator's transfer, unless `member` could not serve as leader or would not keep
-    /// the leadership.
+    /// Starts a transfer that an operator has requested. Fails if `member` could not serve as
+    /// leader, or would soon transfer leadership to a voter with a higher priority.
     pub fn transfer_to(&self, member: MemberId, core: &mut Core, table: &PeerTable, now: Tick) -> Result<(), Conflict> {
         if !table.may_lead(member, now) {
             return Err(Conflict::DoesNotTakeOver(member));
@@ -168,9 +173,11 @@ impl Succession {
         }
     }
 
-    /// Starts a transfer to the best of `voters`, and returns that one.
+    /// Starts a transfer to the best of `voters`, and returns the chosen voter.
     fn transfer_among(&self, voters: &[MemberId], core: &mut Core, table: &PeerTable, now: Tick) -> Option<MemberId> {
-        // A lagging voter would not take over in time, but one that cannot store writes is worse.
+        // Prefer a voter that can store writes, then a voter that has caught up, then the higher
+        // priority. A lagging voter would not take over in time, but a voter that cannot store
+        // writes is worse.
         let rank = |id| {
             let priority = self.priority_as_successor(id, core, table, now);
             (priority > LeaderPriority::FullDisk, self.has_caught_up(id, core, table), priority)
@@ -212,8 +219,8 @@ impl Succession {
     /// Records a new term or leader, and starts the backoff of a predecessor that has failed.
     pub fn leader_changed(&mut self, leader: Option<MemberId>, core: &Core, table: &PeerTable, now: Tick) {
         // A leader that shuts down gracefully exits as soon as it has a successor, which may be
-        // before this member hears from that successor. So it also counts as reachable if it was at
-        // the start of the election.
+        // before this member hears from that successor. So the old leader also counts as reachable
+        // if it was reachable at the start of the election.
         let is_reachable = |id| table.is_reachable(id, now) && table.idle_ticks(id, now) < EARLY_TIMEOUT_TICKS_MIN;
         self.was_reachable |= self.last_leader.is_some_and(is_reachable);
         let Some(leader) = leader else { return };
@@ -238,9 +245,9 @@ impl Succession {
             && Some(successor) != core.status().leader
         {
             self.back_off(successor, "did not complete a leadership transfer", core, table, now);
-            // Raft accepts no writes during a transfer. So even if this member is the only possible
-            // target, the leader serves clients for one election timeout before it retries. That
-            // pause doubles with each failure.
+            // Raft accepts no writes during a transfer. So even if the failed successor is the only
+            // possible target, the leader serves clients for one election timeout before it
+            // retries. That pause doubles with each failure.
             let pause_timeouts = self.backoffs[&successor].timeouts / BACKOFF_TIMEOUTS_MIN;
             self.retry_at = now + pause_timeouts * table.timeout_ticks();
         }
@@ -277,7 +284,7 @@ fn delay_timeouts(priority: LeaderPriority) -> u64 {
         }
         // A short stall is not worth an election.
         LeaderPriority::SlowDisk => 5,
-        // This is enough to hear from all reachable voters.
+        // One election timeout is enough to hear from all reachable voters.
         LeaderPriority::LastResort | LeaderPriority::Normal => 1,
     }
 }

@@ -1,7 +1,7 @@
-//! Who the members are.
+//! Tracks the cluster membership and the health of each member.
 //!
-//! `members` has what the log says about each, and `peer_table` what this member has observed.
-//! `reconfiguration`, beside this folder, changes the membership.
+//! `members` holds the membership as the log records it. `peer_table` holds what this member has
+//! observed about each peer. Membership changes are in the sibling module `reconfiguration`.
 
 pub mod members;
 pub mod peer_table;

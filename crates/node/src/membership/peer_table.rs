@@ -1,7 +1,7 @@
 //! The table of peers: what this member has observed about each member. Times are in ticks.
 //!
-//! The table decides nothing. Elections, leadership transfers, membership changes and snapshots
-//! each apply their own policy to it.
+//! The table only records observations. Elections, leadership transfers, membership changes and
+//! snapshots each apply their own policy to these observations.
 //!
 //! The section "Health" of `docs/design/node/membership.md` defines *unreachable*, *stuck* and
 //! *healthy*.
@@ -21,50 +21,53 @@ use crate::timer::Tick;
 /// A member is stuck if it lacks an entry that was committed this many election timeouts ago.
 const STUCK_TIMEOUTS: u64 = 5;
 
-/// One row per member, including this one, which is always reachable.
+/// A table with one row per member. This member has a row too, and always counts as reachable.
 pub struct PeerTable {
     id: MemberId,
     timeout_ticks: u64,
     rows: BTreeMap<MemberId, Peer>,
-    /// The commit index at each tick of the last [`STUCK_TIMEOUTS`]. It outlasts
-    /// an election, so that a stuck member never counts as healthy under a new leader.
+    /// The commit index at each tick of the last [`STUCK_TIMEOUTS`] election timeouts. This history
+    /// is kept across elections, so that a stuck member never counts as healthy under a new leader.
     commits: RecentIndexes,
 }
 
-/// What is known about one member.
+/// The observations about one member.
 #[derive(Clone, Copy, Default)]
 pub struct Peer {
-    /// The health in its last message.
+    /// The health that the member reported in its last message.
     pub health: ReportedHealth,
-    /// Whether its service hangs, while those of others work. Only this member's own row has it.
+    /// Whether the member's service is hung while the other members' services work. Only set in
+    /// this member's own row.
     pub has_hung_service: bool,
-    /// Whether it has opened the stream on which it receives this member's messages.
+    /// Whether the peer has opened the stream on which it receives this member's messages.
     pub is_attached: bool,
-    /// Whether it knew no leader when it accepted the last handshake.
+    /// Whether the peer knew no leader when it accepted this member's last handshake.
     pub is_leaderless: bool,
-    /// When it last responded to an append.
+    /// When the peer last responded to an append.
     pub append_response_at: Tick,
-    /// The number of the newest liveness check to which it has responded.
+    /// The number of the newest liveness check to which the peer has responded.
     pub last_check: u64,
-    /// Whether it had *watchers*, clients that wait for changes of its state, when it last
-    /// responded to an append.
+    /// Whether the peer had *watchers* when it last responded to an append. Watchers are clients
+    /// that wait for changes to the peer's state.
     has_watchers: bool,
-    /// When its last message arrived, unless the connection has failed since.
+    /// When the peer's last message arrived. `None` if the connection has failed since.
     heard_at: Option<Tick>,
-    /// The first whole tick without a message.
+    /// The first whole tick without a message from the peer.
     idle_since: Option<Tick>,
-    /// The last tick at which it was reachable, or else its first tick under the current leader.
+    /// The last tick at which the peer was reachable. If it has not been reachable under the
+    /// current leader, this is its first tick under that leader.
     last_reachable_at: Option<Tick>,
-    /// When it last reported that a write to its disk is late.
+    /// When the member last reported a late disk write.
     late_disk_at: Option<Tick>,
     last_advance: Option<Advance>,
-    /// The last index that it has stored. Only the leader knows it.
+    /// The index of the last entry that the member has stored. Only the leader knows this index.
     matched: Option<u64>,
-    /// The last applied index that it has reported.
+    /// The last applied index that the peer has reported.
     pub applied: u64,
 }
 
-/// The last index of a reachable member that lacks entries, and the tick at which it got there.
+/// The replication progress of a reachable member that lacks entries: its last index, and the tick
+/// at which it reached that index.
 #[derive(Clone, Copy)]
 struct Advance {
     reached: u64,
@@ -96,7 +99,8 @@ impl PeerTable {
         id == self.id || self.get(id).heard_at.is_some_and(|tick| now - tick <= timeouts * self.timeout_ticks)
     }
 
-    /// Returns whether a member can store new entries. To respond to heartbeats is not enough.
+    /// Returns a member's health, which says whether the member can store new entries. A member
+    /// that responds to heartbeats can still be unhealthy.
     pub fn health(&self, id: MemberId, now: Tick) -> MemberHealth {
         let peer = self.get(id);
         if !self.is_reachable(id, now) {
@@ -112,7 +116,7 @@ impl PeerTable {
         }
     }
 
-    /// Returns those of `ids` that cannot store new entries, each with the reason.
+    /// Returns the members among `ids` that cannot store new entries, each with the reason.
     pub fn unhealthy(&self, ids: &[MemberId], now: Tick) -> Vec<(MemberId, MemberHealth)> {
         let all = ids.iter().map(|id| (*id, self.health(*id, now)));
         all.filter(|(_, health)| *health != MemberHealth::Healthy).collect()
@@ -123,9 +127,11 @@ impl PeerTable {
         core.configuration().voters.iter().copied().filter(|id| self.is_reachable(*id, now)).collect()
     }
 
-    /// Whether the voters without a late disk are too few to elect a leader.
+    /// Whether so many voters have a late disk write that the remaining voters cannot elect a
+    /// leader.
     ///
-    /// A report counts for an election timeout, so an unreachable voter is presumed able to write.
+    /// A report of a late write expires after an election timeout. An unreachable voter is
+    /// therefore presumed able to write.
     pub fn is_majority_stalled(&self, core: &Core, now: Tick) -> bool {
         let is_late = |id| self.get(id).late_disk_at.is_some_and(|tick| now - tick <= self.timeout_ticks);
         let voters = &core.configuration().voters;
@@ -137,8 +143,8 @@ impl PeerTable {
         self.rows.iter().any(|(id, peer)| peer.has_watchers && self.is_reachable(*id, now))
     }
 
-    /// Whether a member could serve as leader immediately: it is reachable, and its service keeps
-    /// up.
+    /// Whether a member could serve as leader immediately: it is reachable, and has no apply
+    /// backlog.
     pub fn may_lead(&self, id: MemberId, now: Tick) -> bool {
         self.is_reachable(id, now) && !self.get(id).health.has_apply_backlog
     }
@@ -158,8 +164,8 @@ impl PeerTable {
 
     /// Returns for how long a member has been unreachable.
     ///
-    /// Followers exchange no messages, so the count restarts with each leader and term. For a new
-    /// member, it starts with the addition.
+    /// Followers exchange no messages with each other, so the count restarts with each new leader
+    /// or term. For a new member, the count starts when the member is added.
     pub fn unreachable_ticks(&self, id: MemberId, now: Tick) -> u64 {
         if self.is_reachable(id, now) {
             return 0;
@@ -167,13 +173,14 @@ impl PeerTable {
         self.get(id).last_reachable_at.map_or(0, |tick| now - tick)
     }
 
-    /// Returns for how long a reachable member that lacks entries has accepted none from this
-    /// leader.
+    /// Returns the number of ticks for which a reachable member that lacks entries has accepted no
+    /// entry from this leader.
     pub fn ticks_without_progress(&self, id: MemberId, now: Tick) -> u64 {
         self.get(id).last_advance.map_or(0, |last| now - last.since)
     }
 
-    /// Drops the rows of removed members, and records which members are reachable and advance.
+    /// Drops the rows of removed members, and records each member's reachability and replication
+    /// progress.
     ///
     /// `published` is the index of the last entry that this node has passed to its state machine.
     pub fn tick(&mut self, core: &Core, members: &Members, published: u64, now: Tick) {

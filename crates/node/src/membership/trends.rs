@@ -1,7 +1,7 @@
 //! Measures whether the followers that are far behind this leader are catching up.
 //!
-//! A follower gains ground if it lacks fewer entries than a few seconds ago. While it receives a
-//! snapshot, it gains ground if the transfer is faster than the log grows.
+//! A follower is *gaining* if it lacks fewer entries than it did a few seconds ago. A follower that
+//! is receiving a snapshot is gaining if the transfer is faster than the growth of the log.
 
 use std::collections::BTreeMap;
 
@@ -23,8 +23,8 @@ pub struct Trends {
 }
 
 struct Measured {
-    /// The last sample in which the follower had advanced. On a narrow link, one message can take
-    /// several intervals.
+    /// The last sample in which the follower had advanced. It can be several intervals old, because
+    /// one message can take that long on a low-bandwidth link.
     baseline: Sample,
     at: Tick,
     trend: Option<Trend>,
@@ -76,7 +76,7 @@ impl Trends {
 
 impl Sample {
     fn trend_since(self, before: Sample) -> Trend {
-        // A lower count of sent bytes belongs to a new transfer.
+        // If the count of sent bytes has decreased, a new snapshot transfer has started.
         let (received, written) = match self.sent_bytes {
             Some(sent) => (
                 sent - before.sent_bytes.filter(|earlier| *earlier <= sent).unwrap_or(0),

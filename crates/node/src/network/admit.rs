@@ -43,8 +43,8 @@ fn check_common_fields(message: &Message, core: &Core) -> Result<(), AdmitError>
     if MemberId(message.to) != status.id {
         return reject("receiver");
     }
-    // Responses must come from members. Requests may come from unknown nodes, because that is how a
-    // lagging member learns about new ones.
+    // Responses must come from members. Requests may come from unknown nodes, because a lagging
+    // member learns about new members from their requests.
     let from = MemberId(message.from);
     if from == status.id || from == MemberId(0) || (is_response(kind) && !core.is_member(from)) {
         return reject("sender");
@@ -79,7 +79,8 @@ fn check_by_type(message: &Message, core: &Core) -> Result<(), AdmitError> {
     match message.get_msg_type() {
         MessageType::MsgAppend => check_append(message, core),
         MessageType::MsgAppendResponse => {
-            // Raft ignores responses of older terms. A newer term ends this node's leadership.
+            // Raft ignores responses from older terms, and a response from a newer term ends this
+            // node's leadership. So only responses from the current term need the check.
             let is_processed = message.term == status.term && core.is_leader();
             if is_processed && (message.index > status.last || message.reject_hint > status.last) {
                 return reject("response index");
@@ -112,7 +113,8 @@ fn check_by_type(message: &Message, core: &Core) -> Result<(), AdmitError> {
             }
             Ok(())
         }
-        // A node asks for votes only when its log is durable. Raft asserts this for a new leader.
+        // A node requests votes only when its log is durable, so it cannot have requested this
+        // vote. Winning now would fail raft's assertion that a new leader's log is durable.
         MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse if !core.log_is_durable() => {
             reject("vote without a request")
         }
@@ -218,8 +220,8 @@ fn check_append(message: &Message, core: &Core) -> Result<(), AdmitError> {
             return reject("committed entry");
         }
     }
-    // Raft compares the previous entry before it appends, and panics on a conflict with a committed
-    // one.
+    // Raft compares the previous entry before it appends, and panics if that entry conflicts with a
+    // committed entry.
     if conflicts_with_committed(LogPosition { index: message.index, term: message.log_term }, core) {
         return reject("committed entry");
     }
@@ -233,7 +235,7 @@ fn conflicts_with_committed(position: LogPosition, core: &Core) -> bool {
 }
 
 fn check_entry(entry: &Entry) -> Result<(), AdmitError> {
-    // Only an entry with client writes has a context, which describes them.
+    // Only an entry with client writes has a context. The context describes the writes.
     let has_no_writes = entry.context.is_empty() && entry.data.len() <= COMMAND_BYTES_MAX;
     if !has_no_writes && Payload::read(entry.context.clone(), entry.data.clone()).is_none() {
         return reject("entry size");
@@ -334,8 +336,8 @@ mod tests {
         assert_eq!(admit(&append, &core()), Ok(()));
     }
 
-    /// Raft asserts that a new leader's log is durable. A node asks for votes only then, so an
-    /// earlier vote is invalid.
+    /// Raft asserts that a new leader's log is durable. A node requests votes only once its log is
+    /// durable, so a vote that arrives earlier is invalid.
     #[test]
     fn vote_before_log_is_durable_is_rejected() {
         let mut core = core();

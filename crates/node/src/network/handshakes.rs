@@ -35,7 +35,8 @@ pub struct Handshakes<'a> {
 }
 
 impl Handshakes<'_> {
-    /// Checks the directory ID in a handshake. A new one is persisted before the response is sent.
+    /// Checks the directory ID in a peer's handshake. A new directory ID is persisted before the
+    /// response is sent.
     pub fn check_peer(
         &mut self,
         peer: MemberId,
@@ -48,9 +49,9 @@ impl Handshakes<'_> {
             DirectoryCheck::Known | DirectoryCheck::New => {
                 self.integrity.on_restart(peer);
                 let directory_ids = self.members.take_directory_ids_to_write();
-                // A recent handshake may have queued this directory ID. Other appends must not
-                // delay the handshake: a leader with a hung disk needs this peer to elect a
-                // successor.
+                // A recent handshake may have queued this directory ID, so the response waits until
+                // the ID is durable. Unrelated appends must not delay the response: a leader with a
+                // hung disk needs this peer to elect a successor.
                 if directory_ids.is_empty() && self.wal.are_directory_ids_durable() {
                     channel::respond(reply, Ok(()));
                 } else {
@@ -68,8 +69,9 @@ impl Handshakes<'_> {
                 channel::respond(reply, Err(PeerRejection::OtherDirectory));
             }
             DirectoryCheck::Removed => self.confirm_removal(peer, log, reply),
-            // The leader knows all members, but a follower may have missed a join. It must accept
-            // the new member's messages to catch up. Raft ignores responses from non-members.
+            // The leader knows all members, so it rejects an unknown peer. A follower may have
+            // missed a join, and must accept the new member's messages to catch up. That is safe,
+            // because raft ignores responses from non-members.
             DirectoryCheck::NotAMember if self.core.is_leader() => {
                 channel::respond(reply, Err(PeerRejection::NotAMember))
             }
@@ -80,7 +82,10 @@ impl Handshakes<'_> {
         }
     }
 
-    /// Rejects a peer if it was removed, and may leave for good. Without a response, it retries.
+    /// Rejects a removed peer, which tells the peer that it can shut down permanently.
+    ///
+    /// Sends no response if the peer is not removed, or if this member may not confirm removals
+    /// yet. The peer then retries.
     pub fn confirm_removal(&self, peer: MemberId, log: Option<LogSummary>, reply: oneshot::Sender<PeerCheck>) {
         if self.members.is_removed(peer) && self.core.may_confirm_removals() {
             channel::respond(reply, self.check_removed(peer, log));
@@ -94,16 +99,17 @@ impl Handshakes<'_> {
             return Err(PeerRejection::Removed);
         }
         match log {
-            // The peer retries, and has a summary after its first tick.
+            // The peer has a log summary only after its first tick. This rejection makes it retry.
             None => Err(PeerRejection::NotAMember),
             Some(log) if self.is_contradicted_by(log) => Err(PeerRejection::Diverged),
             Some(_) => Err(PeerRejection::MemberReplaced),
         }
     }
 
-    /// Compares the log of a replaced peer with this member's.
+    /// Whether the log of a replaced peer contradicts this member's log.
     fn is_contradicted_by(&self, log: LogSummary) -> bool {
-        // With the same log, the peer cannot be ahead: it applies nothing from its replacement on.
+        // A replaced peer applies neither the entry that replaced it nor any later entry. So if the
+        // peer has applied more entries than this member, the two logs differ.
         if log.applied > self.published {
             return true;
         }
@@ -162,16 +168,18 @@ impl Handshakes<'_> {
 
     /// Returns why this member stops after a peer has rejected it as replaced.
     fn reported_replacement(&self) -> Stopped {
-        // During a bootstrap, the peer may belong to an older cluster. `Removed` is then the
-        // harmless choice: it writes no mark into a data directory that has no cluster ID.
+        // During a bootstrap, the rejecting peer may belong to an older cluster. `Removed` is then
+        // the safe choice, because it writes no mark file into a data directory that has no cluster
+        // ID.
         let is_bootstrapping = self.members.vote_guard.is_fresh() && self.members.cluster_id().is_none();
         if is_bootstrapping { Stopped::Removed } else { Stopped::MemberReplaced }
     }
 
-    /// Stops this member if it is the only voter, but a peer lists a voter that it has never known.
+    /// Stops this member if it is the only voter, but a peer lists a voter that this member has
+    /// never known.
     ///
-    /// Its data directory was then rolled back to a time when it was alone. Such a member elects
-    /// itself, and accepts no messages from the real leader.
+    /// In that case, this member's data directory was rolled back to a time when the cluster had no
+    /// other voter. Such a member elects itself, and accepts no messages from the real leader.
     pub fn check_voters(&self, voters: &[MemberId]) -> Result<(), Stopped> {
         let knows_all_changes = self.core.configuration().voters == [self.core.status().id] && self.core.may_change();
         if !knows_all_changes {

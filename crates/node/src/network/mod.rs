@@ -1,6 +1,6 @@
 //! The node's side of the transport.
 //!
-//! `admit` validates raft's messages, and `handshakes` decides which peers may connect.
+//! `admit` validates incoming raft messages, and `handshakes` decides which peers may connect.
 
 pub mod admit;
 pub mod handshakes;
@@ -32,11 +32,13 @@ pub struct Network {
     pub trends: Trends,
     /// The cluster's clock. The leader's messages carry its time.
     pub clock: Arc<Clock>,
-    /// A follower passes this flag on to the leader, which then announces each commit at once.
+    /// Whether this member has watchers. A follower reports the flag to the leader, which then
+    /// announces each commit immediately.
     pub has_watchers: Arc<AtomicBool>,
-    /// The number of other voters from which a stream was open at the last tick.
+    /// The number of other voters that had an open stream to this member at the last tick.
     pub connected_voters: u8,
-    /// The members of other clusters that this member lists, or that list it.
+    /// The URLs of members of other clusters that this member lists as peers, or that list this
+    /// member as a peer.
     pub foreign_members: Vec<PeerUrl>,
     /// The last log index at startup, until that entry is applied or overwritten.
     pub last_index_at_start: Option<u64>,
@@ -50,11 +52,13 @@ impl Network {
             if has_watchers && message.get_msg_type() == MessageType::MsgAppendResponse {
                 raft_rs::tag_watchers(&mut message);
             }
-            // The receiver would ignore the time and the hashes.
+            // A forwarded proposal omits the time and the hashes, because the receiver would ignore
+            // them.
             if message.get_msg_type() == MessageType::MsgPropose {
                 return Packet { header: MessageHeader { time: None, hashes: None, ..header }, message };
             }
-            // The log may have changed while a former leader's append waited for the disk.
+            // Only an append from the current term gets a log hash. A former leader's append may
+            // have waited for the disk, and the log may have changed in the meantime.
             let is_append = message.get_msg_type() == MessageType::MsgAppend && message.term == header.term;
             let previous_log_hash = if is_append { core.previous_log_hash(&message) } else { None };
             Packet { header: MessageHeader { previous_log_hash, ..header }, message }
@@ -74,8 +78,8 @@ impl Network {
         }
     }
 
-    /// Resets the connections once the entries found at startup are all committed or replaced,
-    /// because those may have listed other members.
+    /// Resets the connections once the entries found at startup are all committed or overwritten,
+    /// because those entries may have listed different members.
     pub fn reconnect_after_startup(&mut self, core: &Core, members: &mut Members, published: u64) {
         // A leader may have truncated the log below `last`.
         if self.last_index_at_start.is_some_and(|last| published >= last.min(core.last_index())) {
@@ -84,7 +88,7 @@ impl Network {
         }
     }
 
-    /// Tells the clock whose time counts from now on, and the transport which member leads.
+    /// Updates the clock's role after a leader change, and tells the transport which member leads.
     pub fn leader_changed(&self, Leadership { term, leader, is_transferred }: Leadership, core: &Core) {
         if core.is_leader() {
             self.clock.set_role(ClockRole::Leader { term, is_transferred });
@@ -95,14 +99,14 @@ impl Network {
         self.peers.set_leader(leader);
     }
 
-    /// Updates the number of other voters from which a stream is open.
+    /// Updates the number of other voters that have an open stream to this member.
     pub fn count_connected_voters(&mut self, connections: &[PeerStatus], voters: &[MemberId]) {
         let connected = connections.iter().filter(|peer| peer.stream_in && voters.contains(&peer.id));
         self.connected_voters = connected.count().try_into().unwrap_or(u8::MAX);
     }
 
     /// Counts a follower toward this leader's quorum while its forwarded writes keep arriving. On a
-    /// slow link, they delay its heartbeat responses.
+    /// slow link, the forwarded writes delay the follower's heartbeat responses.
     pub fn note_active(&mut self, follower: MemberId, core: &mut Core, now: Tick) {
         if core.is_leader() && core.is_member(follower) {
             core.mark_active(follower);
@@ -128,7 +132,7 @@ impl Network {
         Some(lags)
     }
 
-    /// Returns why each peer without a stream to this member is not connected.
+    /// Returns the connection error of each peer that has no open stream to this member.
     pub fn connection_errors(&self) -> BTreeMap<MemberId, ConnectionError> {
         let mut errors = BTreeMap::new();
         for peer in self.peers.status().into_iter().filter(|peer| !peer.stream_in) {
@@ -142,8 +146,8 @@ impl Network {
     }
 }
 
-/// Returns by how many seconds this member's clock differs from those of most connected peers, if
-/// that is too much.
+/// Returns the skew between this member's clock and the clocks of most connected peers, in seconds.
+/// Returns `None` unless the skew exceeds `CLOCK_DRIFT_SECONDS_MAX`.
 pub fn clock_skew(peers: &[PeerStatus]) -> Option<f64> {
     // The peer may have read its clock at any moment of the round trip, so subtract that
     // uncertainty.

@@ -51,8 +51,8 @@ impl CatchUp {
             is_wait_reported: false,
         });
 
-        // Probing counts too: if no writes arrive, raft may keep probing a learner that has
-        // everything.
+        // A learner in the probe state can finish a round too. If no writes arrive, raft may keep
+        // probing a learner that has all entries.
         let has_target =
             |progress: Progress| progress.matched >= round.target && progress.state != ProgressState::Snapshot;
         // For a learner, `may_lead` means that it is reachable and has no apply backlog.

@@ -4,12 +4,13 @@
 //! and proposes one change at a time. The client gets its response once its member learns of the
 //! commit. The leader also promotes learners that have caught up.
 //!
-//! Like a write, a change is retried under the same request ID, and `attempts` decides how it may
-//! fail. A duplicate write is skipped when it is applied. But raft applies every change in the log,
-//! so the leader must recognize a duplicate change before it proposes it.
+//! Like a write, a change is retried under the same request ID, and `attempts` decides whether a
+//! failure is a rejection or an unknown outcome. A duplicate write is skipped when it is applied.
+//! But raft applies every change in the log, so the leader must recognize a duplicate change before
+//! proposing it.
 //!
 //! A leadership transfer takes the same path, but leaves no log entry. Only the new leader confirms
-//! it, because a transfer that has begun may still fail.
+//! a transfer, because a transfer that has begun may still fail.
 
 use std::collections::VecDeque;
 
@@ -73,7 +74,8 @@ struct PendingChange {
     requester: ChangeRequester,
     /// The tick at which the request times out.
     deadline: Tick,
-    /// A leadership transfer that has begun also counts as an open attempt.
+    /// Tracks the attempts that may still take effect. A leadership transfer that has begun also
+    /// counts as an open attempt.
     attempts: Attempts,
     /// The earliest tick for the next forwarding attempt.
     retry_at: Tick,
@@ -183,7 +185,8 @@ impl Changes {
         });
     }
 
-    /// Responds to the requests that this member has applied, or can no longer serve as the leader.
+    /// Responds to the requests whose changes this member has applied. If this member is no longer
+    /// the leader, also returns forwarded requests to their senders.
     pub fn respond(&mut self, core: &Core) {
         self.confirm_applied(core);
         if !core.is_leader() {
@@ -209,7 +212,7 @@ impl Changes {
             return;
         }
 
-        // Each change gets one try. The changes that keep waiting stay in their order.
+        // Try each change once. The changes that keep waiting stay in their original order.
         for _ in 0..self.waiting.len() {
             let Some(waiting) = self.waiting.pop_front() else { return };
             let still_waiting = self.propose_one(waiting, core, members, table, succession, now);
@@ -223,8 +226,9 @@ impl Changes {
 
     /// Responds to the requesters of the changes that are applied.
     ///
-    /// A removal waits for [`Core::may_confirm_removals`], because the operator may then erase the
-    /// member. A learner keeps forwarding it until the leader confirms it.
+    /// The response to a removal waits for [`Core::may_confirm_removals`], because the operator may
+    /// wipe the removed member right after the response. A learner never confirms a removal itself,
+    /// so it keeps forwarding the request until the leader confirms it.
     fn confirm_applied(&mut self, core: &Core) {
         for _ in 0..self.waiting.len() {
             let Some(waiting) = self.waiting.pop_front() else { return };
@@ -236,8 +240,8 @@ impl Changes {
         }
     }
 
-    /// Tells the members whose changes wait here that this member no longer leads. They retry with
-    /// the next leader.
+    /// Tells the members that have forwarded a waiting change that this member is no longer the
+    /// leader. Those members retry with the next leader.
     fn return_forwarded(&mut self) {
         for _ in 0..self.waiting.len() {
             let Some(waiting) = self.waiting.pop_front() else { return };
@@ -284,7 +288,8 @@ impl Changes {
             waiting.requester.confirm(self.id);
             return None;
         }
-        // A leadership transfer or a change is in progress, which includes the fsync of its commit.
+        // Wait while a leadership transfer or another change is in progress. A change is in
+        // progress until the commit index that covers it is durable.
         if self.in_flight.is_some() || !core.may_change() || !core.may_confirm_removals() {
             return Some(waiting);
         }
@@ -425,7 +430,8 @@ impl Changes {
         self.propose_profile(core, members);
     }
 
-    /// Fails the changes that have timed out. `why` is the reason for those never proposed.
+    /// Fails the changes that have timed out. `why` is the rejection for changes that were never
+    /// proposed.
     pub fn expire(&mut self, now: Tick, why: Rejection) {
         while let Some(index) = self.waiting.iter().position(|waiting| waiting.deadline <= now) {
             let waiting = self.waiting.remove(index).expect("the index is valid");
@@ -437,7 +443,8 @@ impl Changes {
         }
     }
 
-    /// Requests that the log lists this member at its new URLs, if it is the only voter.
+    /// Requests a change that records this member's new URLs in the log, if this member is the only
+    /// voter.
     fn request_own_move(&mut self, core: &Core, members: &Members, now: Tick) {
         // With other voters, one of them must first reach this member at its new URL.
         let is_only_voter = core.configuration().voters == [self.id];
@@ -576,7 +583,8 @@ pub fn promotion_obstacle(
     unhealthy.first().copied().filter(|_| promotion_must_wait(voters.len(), voters.len() - unhealthy.len()))
 }
 
-/// The last [`APPLIED_MAX`] applied changes, oldest first. With them, a leader recognizes a retry.
+/// The last [`APPLIED_MAX`] applied changes, oldest first. A leader uses them to recognize a
+/// retried request.
 #[derive(Default)]
 pub struct AppliedChanges(VecDeque<AppliedChange>);
 

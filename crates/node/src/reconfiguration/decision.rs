@@ -101,8 +101,9 @@ impl Members {
         configuration: &Configuration,
     ) -> Result<Decision, ChangeFailure> {
         let id = member.id;
-        // The API checks this too, but another version may not. Such a member could not be stored
-        // in a snapshot, or no peer would connect to it.
+        // The API checks this too, but a member that runs another version may not. A member with an
+        // invalid ID or URL count could not be stored in a snapshot, or no peer would connect to
+        // it.
         if id == MemberId(0) || !(1..=URLS_MAX).contains(&member.urls.len()) {
             let reason = format!("a member needs an ID of at least 1, and 1 to {URLS_MAX} URLs");
             return Err(ChangeFailure::Invalid(reason));
@@ -184,8 +185,8 @@ impl Members {
             if request.directory.is_none() {
                 return Ok(Decision::AlreadyApplied(listed));
             }
-            // The listed member starts for the first time. It gets a voter's ID only if it asks for
-            // it.
+            // The listed member is starting for the first time, and takes the listed ID. If that ID
+            // belongs to a voter, the member must have asked for it.
             if listed == request.id || !configuration.voters.contains(&listed) {
                 chosen.id = listed;
             }
@@ -196,7 +197,8 @@ impl Members {
     /// Checks that a new member at `urls` can take the place of member `old`.
     fn check_replacement(&self, old: MemberId, urls: &[PeerUrl]) -> Result<(), Conflict> {
         let old = self.get(old).filter(|member| member.is_at(urls)).ok_or(Conflict::NoMember(old))?;
-        // Several members have the same URLs if one has moved to the address of a dead one.
+        // Several members can have the same URLs, if a member has moved to the address of a dead
+        // member.
         match self.iter().find(|other| other.is_at(urls) && other.urls != old.urls) {
             Some(other) => Err(Conflict::AddressInUse { url: other.urls[0].clone(), id: other.id }),
             None => Ok(()),
@@ -219,7 +221,8 @@ fn addition(logged: &LoggedChange, id: MemberId, configuration: &Configuration) 
     logged.to_raft(kind, id)
 }
 
-/// Returns whether one more voter would make a weakened cluster depend on that newcomer.
+/// Whether a promotion must wait, because it would make the quorum of a degraded cluster depend on
+/// the new voter.
 ///
 /// For example, two of three voters are healthy. A fourth voter raises the quorum to three, so any
 /// mistake in its setup would stop all writes. With four healthy voters of five, the new quorum of

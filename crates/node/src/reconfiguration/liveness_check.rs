@@ -49,7 +49,7 @@ impl LivenessCheck {
     /// Returns whether a majority of `voters` is reachable, and sends heartbeats until that is
     /// known.
     ///
-    /// They have `timeout` ticks to respond. Returns `Unknown` while another change is being
+    /// The voters have `timeout` ticks to respond. Returns `Unknown` while another change is being
     /// checked.
     pub fn poll(
         &mut self,
@@ -60,7 +60,8 @@ impl LivenessCheck {
         now: Tick,
         timeout: u64,
     ) -> Liveness {
-        // The responses to an abandoned check prove nothing about the present.
+        // Discard an abandoned check, because its responses are too old to show that a voter is
+        // still reachable.
         if self.current.as_ref().is_some_and(|check| check.deadline < now) {
             self.current = None;
         }

@@ -67,7 +67,8 @@ pub struct Snapshotter {
     pub receiver: SnapshotReceiver,
     pub rewriter: Rewriter,
     tasks: SnapshotTasks,
-    /// The requests for a snapshot, by the entry that it must include. Each has a client that waits.
+    /// The pending snapshot requests: the index that the snapshot must include, and the reply
+    /// channel of the waiting client.
     requests: Vec<(u64, oneshot::Sender<()>)>,
 }
 
@@ -99,14 +100,16 @@ impl Snapshotter {
         self.tasks.next().await
     }
 
-    /// Asks for an ordinary snapshot that includes the published entry at `index`.
+    /// Requests a snapshot that includes the published entry at `index`. Unlike a rewrite, this
+    /// follows the normal retention policy.
     pub fn request(&mut self, index: u64, reply: oneshot::Sender<()>) {
         self.local.request(index);
         self.requests.retain(|(_, reply)| !reply.is_closed());
         self.requests.push((index, reply));
     }
 
-    /// Starts a snapshot of this member's state if one is due, and responds to the requests for one.
+    /// Starts a snapshot of this member's state if one is due, and responds to the requests for
+    /// one.
     pub fn take_if_due<A: 'static>(
         &mut self,
         core: &Core,
@@ -115,14 +118,15 @@ impl Snapshotter {
         wal: &DurableLog,
         now: Tick,
     ) {
-        // A file that is being deleted may have the position, and so the name, of the new snapshot.
+        // Wait until unused files are deleted. One of them may have the same position as the new
+        // snapshot, and thus the same file name.
         if self.receiver.is_removing() {
             return;
         }
         self.local.take_if_due(core, members, commits, wal, &mut self.tasks, now);
 
-        // A request waits only while a snapshot is being written. The pause after a failure, or on a
-        // full disk, could outlast the client's timeout.
+        // A request waits only while a snapshot is being written. It does not wait for the backoff
+        // after a failure or on a full disk, because that could outlast the client's timeout.
         let local = &self.local;
         let is_done = |(index, _): &mut (u64, _)| *index <= local.newest.index || local.running.is_none();
         for (_, reply) in self.requests.extract_if(.., is_done) {
@@ -145,8 +149,8 @@ impl Snapshotter {
 
     /// Copies the state for the follower to which raft's snapshot `message` is addressed.
     ///
-    /// The follower gets the current state, not the newest file. So a leader with a full, hung or
-    /// corrupt disk can still bring it up to date.
+    /// The follower gets the current state, not the newest snapshot file. So a leader with a full,
+    /// hung or corrupt disk can still bring the follower up to date.
     pub fn copy_for<A: 'static>(
         &mut self,
         message: Message,
@@ -190,7 +194,8 @@ impl Snapshotter {
         commits.restore(meta.index, meta.cluster_id, data);
     }
 
-    /// Drops the entries before the tail from memory. Returns whether there were any.
+    /// Drops the applied entries from memory, except for the tail that is kept for followers.
+    /// Returns whether any entry was dropped.
     pub fn shrink_memory(&self, core: &mut Core, published: u64) -> bool {
         let start = core.memory_start();
         if !core.is_restoring() {
@@ -201,8 +206,8 @@ impl Snapshotter {
         core.memory_start() != start
     }
 
-    /// Compacts the log by the rules in [`retention`], and then the WAL behind it. If space is
-    /// short, this drops all that a restart does not need.
+    /// Compacts the log by the rules in [`retention`], and then compacts the WAL to match. If disk
+    /// space is short, this drops all entries and snapshots that a restart does not need.
     pub fn trim_log(
         &mut self,
         core: &mut Core,
@@ -226,7 +231,8 @@ impl Snapshotter {
 
         let disk = *usage.disk.lock();
         self.rewriter.is_short_of_space = disk.free_bytes < disk.needed_bytes;
-        // The size of a received snapshot is unknown, so only its failure shows the need for room.
+        // The size of an incoming snapshot is not known in advance. So the only sign that it needs
+        // more space is that writing it has failed.
         let is_short =
             self.tasks.files.take_lack_of_space() || wal.is_full() || is_short_of_space(disk, wal.free_bytes());
         if is_short {
@@ -236,7 +242,8 @@ impl Snapshotter {
         self.local.release_segments(core, wal);
     }
 
-    /// Takes the next steps of a rewrite. It keeps the entries that a reachable follower needs.
+    /// Takes the next steps of a rewrite. The rewrite keeps the entries that a reachable follower
+    /// needs.
     pub fn advance_rewrite(
         &mut self,
         core: &mut Core,
@@ -254,7 +261,8 @@ impl Snapshotter {
         self.rewriter.start_if_due(&self.local, wal, core.last_index(), replicated, now);
         let may_delete = self.rewriter.advance(&mut self.local, published, replicated, now);
         if may_delete {
-            // A new member would otherwise receive the old entries from memory.
+            // Drop the old entries from memory too. A new member could otherwise still receive the
+            // deleted data from there.
             core.shrink(self.local.retention.index().min(needed_after), 0);
             core.trim(needed_after, 0);
             let base = self.local.newest.min(core.log_start());
@@ -263,17 +271,19 @@ impl Snapshotter {
         }
     }
 
-    /// Panics if the snapshots do not fit the log, or a job waits for a task that does not exist.
+    /// Panics if the snapshots are inconsistent with the log, or if a job waits for a task that
+    /// does not exist.
     pub fn check_invariants(&self, core: &Core, published: u64) {
         self.local.check_invariants(published, &self.tasks);
         self.receiver.check_invariants(core, &self.tasks);
     }
 }
 
-/// Returns the lowest index reached by a member that was recently up or is receiving a snapshot.
-/// Returns `None` unless this member leads.
+/// Returns the lowest index reached by any follower that was recently reachable or is receiving a
+/// snapshot. Returns `None` unless this member is the leader.
 ///
-/// The entries after that snapshot must be retained, or the member would need another one.
+/// A follower that is receiving a snapshot needs the entries after that snapshot. If the leader
+/// compacted them, the follower would need another snapshot.
 fn slowest_follower(core: &Core, members: &Members, table: &PeerTable, now: Tick) -> Option<u64> {
     let ids = members.iter().map(|member| member.id);
     let followers =

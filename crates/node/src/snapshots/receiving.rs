@@ -63,8 +63,8 @@ impl SnapshotReceiver {
         self.maybe_unused.push(position);
     }
 
-    /// Deletes the snapshots that raft ignored or that were overtaken. The snapshot at
-    /// `newest_index` is in use, and stays.
+    /// Deletes the snapshots that raft ignored, or that a newer snapshot made obsolete. The
+    /// snapshot at `newest_index` is in use, and stays.
     pub(super) fn drop_unused(&mut self, newest_index: u64, core: &Core, tasks: &mut SnapshotTasks) {
         if core.is_restoring() {
             return;
@@ -72,7 +72,8 @@ impl SnapshotReceiver {
         // Raft is not restoring, so it has ignored any snapshot that is still held here.
         self.installing = None;
 
-        // A task may be opening one of the files, or writing a snapshot at the same position.
+        // Wait until no task is running. A task may be opening one of the files, or writing a
+        // snapshot at the same position.
         if tasks.count() > 0 {
             return;
         }

@@ -2,17 +2,19 @@
 //!
 //! Three rules decide everything:
 //!
-//! 1. A snapshot is due after a number of writes or log bytes ([`SnapshotPolicy`]). A large state
-//!    waits until the log has grown by four times its size, to limit write amplification. It waits
-//!    less if replaying that log at startup would take too long.
-//! 2. Memory holds the entries that are not applied yet, and a tail of those that are
-//!    ([`SnapshotPolicy::tail_bytes`]).
-//! 3. The log goes back as far as sending it is about as cheap as sending a snapshot
-//!    ([`retained_bytes`]). A leader keeps more while a follower catches up
-//!    ([`retained_bytes_max`]).
+//! 1. A snapshot is due after a number of writes or log bytes ([`SnapshotPolicy`]). To limit write
+//!    amplification, the snapshot of a large state waits until the log has grown by four times the
+//!    size of the state. The snapshot comes earlier if replaying that log at startup would take too
+//!    long.
+//! 2. Memory holds the entries that are not applied yet, and a *tail* of the most recently applied
+//!    entries ([`SnapshotPolicy::tail_bytes`]).
+//! 3. A member retains about as much log as a snapshot would take, because beyond that it is
+//!    cheaper to send a follower the snapshot ([`retained_bytes`]). A leader retains more while a
+//!    follower catches up ([`retained_bytes_max`]).
 //!
-//! The WAL holds that log, and what a restart needs: everything after the newest snapshot. On a disk
-//! that is [short of space](is_short_of_space), a member keeps only that snapshot and that log.
+//! The WAL holds the retained log, and all entries after the newest snapshot, which a restart
+//! needs. On a disk that is [short of space](is_short_of_space), a member keeps only the newest
+//! snapshot and the entries after it.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -54,11 +56,12 @@ const STAGGER_STEPS: u64 = 8;
 /// The upper bound of `SnapshotPolicy::tail_bytes`.
 const TAIL_BYTES_MAX: u64 = 64 << 20;
 
-/// A follower may get a snapshot that is this much larger than the entries that it has missed. So a
-/// small state needs no disk space for old entries.
+/// A follower may be sent a snapshot that is up to this much larger than the entries that it has
+/// missed. A member with a smaller state therefore needs no disk space for old entries.
 pub const EXCESS_BYTES_MAX: Threshold<u64> = Threshold { normal: 32 << 20, tiny: 0 };
 
-/// The log that a follower may lag behind during its catch-up, however small the state is.
+/// The leader retains up to this much log for a follower that is catching up, even if the state is
+/// small.
 const CATCH_UP_BYTES_MIN: u64 = 64 << 20;
 
 /// When a member takes snapshots, and how many it keeps.
@@ -74,10 +77,11 @@ pub struct SnapshotPolicy {
     pub log_bytes: u64,
     /// Number of snapshot files to keep. The default is 2.
     pub files: usize,
-    /// Limit for the log entries that wait to be applied, at least 8 MiB. The default is 1 GiB.
+    /// Memory limit for the log entries that wait to be applied, at least 8 MiB. The default is 1
+    /// GiB.
     ///
-    /// A follower accepts no entries beyond it. Writes are rejected while more than this limit or
-    /// 64 MiB, whichever is lower, is waiting.
+    /// A follower accepts no entries beyond this limit. A member rejects writes while the waiting
+    /// entries exceed this limit or 64 MiB, whichever is lower.
     pub memory_bytes_max: u64,
 }
 
@@ -93,16 +97,18 @@ impl SnapshotPolicy {
         self.memory_bytes_max.min(IN_FLIGHT_BYTES_MAX)
     }
 
-    /// Returns the bytes of applied entries that stay in memory for followers: an eighth of the
-    /// growth that makes a snapshot due, within the limits.
+    /// Returns the size of the *tail*: the applied entries that stay in memory for followers.
+    ///
+    /// The tail is an eighth of `log_bytes`, but at most 64 MiB or `memory_bytes_max`, whichever is
+    /// lower.
     pub fn tail_bytes(&self) -> u64 {
         (self.log_bytes / 8).min(TAIL_BYTES_MAX).min(self.memory_bytes_max)
     }
 
     /// Returns the peak size of the log and the snapshots on a disk that is short of space.
     ///
-    /// The peak is just before a compaction. The disk then holds the entries since the previous
-    /// snapshot, those in memory before it, that snapshot and the new one.
+    /// The peak comes just before a compaction. The disk then holds the previous snapshot, the new
+    /// snapshot, the entries since the previous snapshot, and the tail before those entries.
     pub fn disk_bytes_max(&self, state_bytes: u64, segment_bytes: u64) -> u64 {
         // The last member to take a staggered snapshot waits for up to twice the size of the state.
         // The entries that are kept for followers overlap with that log, and fit in the same space.
@@ -112,8 +118,8 @@ impl SnapshotPolicy {
     }
 }
 
-/// Returns how much log a member keeps before the tail in memory, if a snapshot would have
-/// `snapshot_bytes`.
+/// Returns how many bytes of log a member retains before the tail in memory. `snapshot_bytes` is
+/// the estimated size of a snapshot.
 ///
 /// For example, a member with a state of 200 MiB keeps 168 MiB. A follower that has missed more
 /// gets the state, which is then at most 32 MiB larger than those entries.
@@ -123,14 +129,17 @@ pub fn retained_bytes(snapshot_bytes: u64) -> u64 {
 
 /// Like [`retained_bytes`], for the entries that a reachable follower still needs.
 ///
-/// A follower can catch up only if the writes are slower than its link. Then less than a snapshot
-/// is written during a transfer. The rest is for the time that the follower takes to load it.
+/// A follower can catch up only if the write rate is below the bandwidth of its link. In that case,
+/// the log grows by less than the size of a snapshot during the transfer. The limit is twice that
+/// size, to also cover the time that the follower takes to load the snapshot.
 pub fn retained_bytes_max(snapshot_bytes: u64) -> u64 {
     CATCH_UP_BYTES_MIN.max(2 * snapshot_bytes)
 }
 
-/// Whether the next snapshot or segment may need the space of the older snapshots, and of the log
-/// that is kept for followers. The WAL may have a volume of its own, with `wal_free_bytes`.
+/// Whether the disk is so full that the next snapshot or segment may not fit. The older snapshots
+/// and the log that is retained for followers must then be deleted.
+///
+/// The WAL may be on a separate volume, whose free space is `wal_free_bytes`.
 pub fn is_short_of_space(disk: DiskSpace, wal_free_bytes: u64) -> bool {
     disk.free_bytes.min(wal_free_bytes) < disk.needed_bytes
 }
@@ -162,7 +171,8 @@ pub struct LogRetention {
     pub free_bytes: u64,
     /// The estimated size of the state, which does not change while a snapshot is written.
     pub state_bytes: u64,
-    /// The part of the last snapshot that this estimate has missed, such as stored results.
+    /// The bytes of the last snapshot that `state_bytes` did not account for, such as stored
+    /// results.
     pub unreported_bytes: u64,
 }
 
@@ -216,8 +226,8 @@ impl LogRetention {
     /// Whether the log has grown enough for a snapshot of a large state, with `size_bytes`.
     fn has_grown_enough(&self, size_bytes: u64, new: Growth, members_before: u64) -> bool {
         count_reached("snapshot: a large state waits for the log to grow");
-        // Each member with a lower ID makes the growth count for less. With two of them, it counts
-        // for 8/10, so this member needs 10/8 as much.
+        // Stagger the snapshots by scaling the growth down for each member with a lower ID. With
+        // two such members, the growth is scaled by 8/10, so this member needs 10/8 as much growth.
         let steps = STAGGER_STEPS + members_before.min(STAGGER_STEPS);
         let staggered = |amount: u64| amount * STAGGER_STEPS / steps;
         let new = Growth { writes: staggered(new.writes), bytes: staggered(new.bytes) };

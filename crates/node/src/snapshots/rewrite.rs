@@ -3,11 +3,12 @@
 //! For example, a request arrives while the log ends at entry 500:
 //!
 //! 1. The WAL continues in a new segment.
-//! 2. Once entry 500 is committed, and the followers have it, the member takes a snapshot.
-//! 3. It drops the entries up to that snapshot from memory and from the WAL, and deletes all older
-//!    snapshots.
+//! 2. Once entry 500 is committed and the followers have stored it, the member takes a snapshot.
+//! 3. The member drops the entries up to that snapshot from memory and from the WAL, and deletes
+//!    all older snapshots.
 //!
-//! Without a quorum, a follower or disk space, it does what it can, and reports that files are left.
+//! A rewrite may be unable to finish because there is no quorum, a follower lags, or the disk is
+//! short of space. The member then deletes as much as it can, and reports that old files remain.
 
 use raftkv_base::rare_paths::count_reached;
 use raftkv_channels as channel;
@@ -25,10 +26,10 @@ const WAIT_TICKS_MAX: u64 = 100;
 /// Runs one rewrite at a time. Each response tells whether all older files are gone.
 #[derive(Default)]
 pub struct Rewriter {
-    /// The requests that share the next rewrite. Each has a client that waits.
+    /// The reply channels of the waiting clients. The next rewrite serves all of these requests.
     waiting: Vec<oneshot::Sender<bool>>,
     running: Option<Rewrite>,
-    /// The end of the log at the last rewrite.
+    /// The last log index at the start of the previous rewrite.
     previous_index: u64,
     /// Whether a new segment would take the space that the next snapshot needs.
     pub(super) is_short_of_space: bool,
@@ -38,7 +39,8 @@ struct Rewrite {
     replies: Vec<oneshot::Sender<bool>>,
     /// The last entry in the old files.
     last_index: u64,
-    /// Whether the WAL was asked for a new segment. If not, the active one keeps its old entries.
+    /// Whether the WAL was asked to start a new segment. If not, the active segment keeps its old
+    /// entries, and the rewrite is incomplete.
     has_retired_segments: bool,
     step: Step,
 }
@@ -56,8 +58,10 @@ impl Rewriter {
         self.waiting.push(reply);
     }
 
-    /// Starts a rewrite if requests wait for one. The log ends at `last_index`. Its entries up to
-    /// `replicated` are committed, and no reachable follower needs them.
+    /// Starts a rewrite if a request is waiting and no rewrite is running.
+    ///
+    /// The log ends at `last_index`. The entries up to `replicated` are committed, and no reachable
+    /// follower still needs them.
     pub(super) fn start_if_due(
         &mut self,
         local: &LocalSnapshots,
@@ -70,12 +74,14 @@ impl Rewriter {
             return;
         }
         let replies = std::mem::take(&mut self.waiting);
-        // While the old segments cannot go, each attempt would add another one.
+        // Refuse the rewrite while a failed snapshot or unreplicated entries prevent the deletion
+        // of the old segments. Each attempt would only add another segment.
         let is_blocked = local.error.is_some() || replicated < self.previous_index.min(last_index);
         if is_blocked {
             return replies.into_iter().for_each(|reply| channel::respond(reply, false));
         }
-        // Only a snapshot frees segments. If a snapshot no longer fit, the disk would stay full.
+        // Start a new segment only if the disk also has space for a snapshot. Only a snapshot frees
+        // segments, so the disk would stay full if the snapshot no longer fit.
         let has_retired_segments = !self.is_short_of_space;
         if has_retired_segments {
             wal.retire_segments();
@@ -84,8 +90,11 @@ impl Rewriter {
         self.running = Some(Rewrite { replies, last_index, has_retired_segments, step });
     }
 
-    /// Requests the snapshot once the entries are `replicated`. Returns true when the old files can
-    /// go: the snapshot is durable, or there is none to be had.
+    /// Requests the snapshot once the old entries are replicated, or the wait for them has timed
+    /// out.
+    ///
+    /// Returns true when the old files can be deleted: the snapshot is durable, or taking it has
+    /// failed.
     pub(super) fn advance(&mut self, local: &mut LocalSnapshots, published: u64, replicated: u64, now: Tick) -> bool {
         let Some(rewrite) = &mut self.running else { return false };
         if let Step::Replicating { until } = rewrite.step
@@ -98,21 +107,24 @@ impl Rewriter {
         if is_waiting {
             local.request(index);
         }
-        // An overtaken snapshot has an old state, and would appear after the deletion.
+        // Also wait for a running snapshot that a snapshot from the leader has made obsolete. It
+        // contains an old state, and its file would otherwise appear after the deletion.
         !is_waiting && local.running.as_ref().is_none_or(|attempt| !attempt.is_overtaken)
     }
 
-    /// Deletes the older snapshots, and waits for the WAL, which the caller has compacted up to
-    /// the entry `base`.
+    /// Starts a task that deletes the older snapshots and waits for the WAL's compaction. The
+    /// caller has requested that compaction up to the entry `base`.
     pub(super) fn delete(&mut self, base: u64, local: &LocalSnapshots, wal: &DurableLog, tasks: &mut SnapshotTasks) {
         let rewrite = self.running.as_mut().expect("a rewrite has taken its snapshot");
         let is_repairing = local.repair.is_pending();
         rewrite.step = Step::Deleting { is_covered: base >= rewrite.last_index && !is_repairing };
-        // During a repair, the newest snapshot may be corrupt, so index 0 keeps all files.
+        // During a repair, the newest snapshot may be corrupt. Passing index 0 keeps all snapshot
+        // files.
         tasks.finish_rewrite(if is_repairing { 0 } else { local.retention.index() }, wal.has_retired_files());
     }
 
-    /// Responds to the requests. `is_deleted` tells whether the old snapshots and segments are gone.
+    /// Responds to the requests. `is_deleted` tells whether the old snapshots and segments are
+    /// gone.
     pub fn finish(&mut self, is_deleted: bool) {
         let Rewrite { replies, last_index, has_retired_segments, step } =
             self.running.take().expect("a rewrite has deleted files");

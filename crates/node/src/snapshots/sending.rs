@@ -1,7 +1,7 @@
 //! The leader's side of snapshot transfers: retries, and snapshots for stuck followers.
 //!
-//! Raft asks for a transfer when a follower needs an entry that is compacted. It then
-//! sends that follower no entries until the node reports how the transfer has ended.
+//! Raft asks for a transfer when a follower needs an entry that is compacted. Raft then sends that
+//! follower no entries until the node reports the result of the transfer.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,7 +34,7 @@ pub struct SnapshotSender {
 /// Consecutive failed transfers to a follower.
 pub(super) struct FailedTransfers {
     backoff: Backoff,
-    /// The tick at which raft learns of the last failure.
+    /// The tick at which the node reports the last failure to raft.
     pub report_at: Tick,
 }
 
@@ -77,15 +77,15 @@ impl SnapshotSender {
 fn snapshot_stuck_members(core: &mut Core, members: &Members, table: &mut PeerTable, now: Tick) {
     for id in members.iter().map(|member| member.id) {
         let is_stuck = table.ticks_without_progress(id, now) >= NO_PROGRESS_TIMEOUTS * table.timeout_ticks();
-        // A stuck member still responds to empty appends. A member that does not respond is
-        // merely behind a slow link.
+        // A stuck member still responds to empty appends. A member that does not respond is merely
+        // on a slow link.
         let responds = now - table.get(id).append_response_at <= table.timeout_ticks();
         if is_stuck
             && responds
             && let Some(last_index) = core.reached(id)
         {
             info!(member = id.0, "a follower is not accepting log entries; sending it a snapshot");
-            // Without the entry that the member needs next, raft can only send a snapshot.
+            // Compact the entry that the member needs next, which forces raft to send a snapshot.
             core.shrink(last_index + 1, 0);
             core.compact(last_index + 1);
             table.reset_progress_timer(id);

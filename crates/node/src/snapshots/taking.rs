@@ -1,7 +1,7 @@
 //! Takes this member's own snapshots, one at a time, and compacts the WAL behind them.
 //!
-//! A snapshot starts when three conditions hold: no other one is running, the pause after the last
-//! attempt is over, and there is a [`Reason`].
+//! A snapshot starts when three conditions hold: no other snapshot is running, the backoff after
+//! the last attempt is over, and there is a [`Reason`].
 //!
 //! An entry is *published* once the node has passed it to the service.
 
@@ -29,16 +29,16 @@ use crate::timer::Tick;
 /// triggers a retry.
 const RETRY_TICKS: u64 = 100;
 
-/// On a full disk, the pause after a snapshot is this many ticks plus `FULL_FACTOR` times its
-/// duration. Otherwise every deletion could trigger one.
+/// On a full disk, the backoff after a snapshot is this many ticks plus `FULL_FACTOR` times the
+/// snapshot's duration. Otherwise every deletion could trigger a snapshot.
 const FULL_TICKS: u64 = 10;
 const FULL_FACTOR: u64 = 10;
 
 /// This member's newest snapshot, and the attempt to take the next one.
 pub struct LocalSnapshots {
     id: MemberId,
-    /// A temporary member never restarts, so its snapshots omit the state. They only let it compact
-    /// the log.
+    /// Whether this member is temporary. A temporary member never restarts, so its snapshots omit
+    /// the state. It takes them only to be able to compact the log.
     is_temporary: bool,
     pub(super) retention: LogRetention,
     /// The position of the snapshot that a restart would load.
@@ -55,11 +55,12 @@ pub struct LocalSnapshots {
     pub(super) recovered_bytes: u64,
 
     pub(super) running: Option<SnapshotAttempt>,
-    /// The end of the pause after a failed attempt, or after any step on a full disk.
+    /// The end of the backoff that follows a failed attempt, or a snapshot or compaction on a full
+    /// disk.
     paused_until: Tick,
     pub(super) triggers: Triggers,
     pub repair: Repair,
-    /// The highest entry that an operator has asked to have in a snapshot, or 0.
+    /// The highest index that an operator has asked a snapshot to include, or 0.
     requested_index: u64,
     /// Why the last attempt failed.
     pub error: Option<SnapshotFailure>,
@@ -79,11 +80,11 @@ enum Reason {
     /// The last attempt failed.
     Retry,
     /// A temporary member has received the leader's state in a large file, which it will never read
-    /// again. Its own snapshot, which has no state, replaces that file.
+    /// again. The member replaces that file with a snapshot of its own, which contains no state.
     ReceivedFile,
 }
 
-/// The events since the last attempt that call for another one. Each attempt clears them.
+/// The events since the last attempt that make another snapshot due. Each attempt clears them.
 #[derive(Default)]
 pub(super) struct Triggers {
     /// Whether a snapshot could make room on a full disk.
@@ -178,11 +179,12 @@ impl LocalSnapshots {
         tasks: &mut SnapshotTasks,
         now: Tick,
     ) {
-        // When the disk becomes full, try one snapshot at once.
+        // Keep the trigger set while the disk has space, so that one snapshot starts as soon as the
+        // disk becomes full.
         if !wal.is_full() {
             self.triggers.may_free_space = true;
         }
-        // While a received snapshot is being made durable, raft is ahead of what is published.
+        // While a received snapshot is being made durable, raft is ahead of the published index.
         if core.is_restoring() || self.running.is_some() || now < self.paused_until {
             return;
         }
@@ -202,8 +204,8 @@ impl LocalSnapshots {
         self.running = Some(SnapshotAttempt { growth: self.log_growth(core), started_at: now, is_overtaken: false });
 
         // Files older than the previous snapshot are purged before the write, to make room. During
-        // a repair that snapshot may be corrupt, so index 0 keeps all files until the new one is
-        // durable.
+        // a repair, the previous snapshot may be corrupt. Index 0 then keeps all files until the
+        // new snapshot is durable.
         let previous_index = if self.repair.is_pending() { 0 } else { self.newest.index };
         let keep = if wal.is_full() || reason == Reason::Repair { 1 } else { self.retention.policy().files };
         if self.is_temporary {
@@ -219,7 +221,7 @@ impl LocalSnapshots {
         if self.repair.is_completed_by(index, core) {
             return Some(Reason::Repair);
         }
-        // Only a repair has a use for a second snapshot of the same state.
+        // Only a repair needs a second snapshot of the same state.
         if index <= self.newest.index {
             return None;
         }
@@ -266,15 +268,16 @@ impl LocalSnapshots {
         if completes_repair {
             self.repair = Repair::NotNeeded;
         }
-        // Even a compaction that drops no entry writes a checkpoint. With that, a start can do
-        // without the segments that the snapshot covers.
+        // Compact even if that drops no entry, because each compaction writes a checkpoint. With
+        // the checkpoint, a restart does not need the segments that the snapshot covers.
         let base = if completes_repair || wal.is_full() { position } else { position.min(core.log_start()) };
         self.log_base = self.log_base.max(base.index);
         wal.compact(base);
         true
     }
 
-    /// Deletes the snapshots before the newest one, unless that one may be corrupt.
+    /// Deletes the snapshots before the newest one. Keeps them during a repair, because the newest
+    /// snapshot may then be corrupt.
     pub(super) fn drop_older_files(&mut self, tasks: &mut SnapshotTasks) {
         if !self.repair.is_pending() && std::mem::take(&mut self.has_older_files) {
             count_reached("snapshot: older ones make room");
@@ -284,7 +287,8 @@ impl LocalSnapshots {
 
     /// Compacts the WAL to the start of the log, if that frees a segment.
     ///
-    /// A compaction costs an fsync, so it does not follow each move of that start.
+    /// A compaction costs an fsync, so the WAL is not compacted each time the start of the log
+    /// advances.
     pub(super) fn release_segments(&mut self, core: &Core, wal: &DurableLog) {
         let position = self.newest.min(core.log_start());
         if wal.reclaimable_bytes(self.log_base, position.index) > 0 {
@@ -296,13 +300,15 @@ impl LocalSnapshots {
     /// Schedules the retry of a snapshot that could not be written.
     pub(super) fn on_failure(&mut self, error: &wal::Error, wal: &DurableLog, now: Tick) {
         let attempt = self.running.take().expect("a snapshot was being taken");
-        // The service may abort the snapshot, to free its old state.
+        // The service may abort an obsolete snapshot to free the old state. That does not count as
+        // a failure.
         if attempt.is_overtaken {
             info!(%error, "canceled a snapshot that is no longer needed");
             return;
         }
         count_reached("snapshot: writing it fails");
-        // The retry takes over, so that a request does not shorten the pause before it.
+        // Clear the operator's request, because the retry will take the snapshot. The request would
+        // otherwise start the next attempt before the retry is due.
         self.requested_index = 0;
         if self.error.is_none() {
             warn!(%error, "cannot take a snapshot or purge old ones; the WAL keeps growing until the next attempt");
@@ -323,8 +329,8 @@ impl LocalSnapshots {
         self.newest = position;
         self.has_older_files = true;
         self.log_base = position.index;
-        // An earlier failure no longer blocks compaction. Clear it here, because in an idle cluster
-        // no retry would run and clear it.
+        // An earlier failure no longer blocks compaction. Clear the error here, because in an idle
+        // cluster no retry would run and clear it.
         self.error = None;
         if let Some(attempt) = &mut self.running {
             attempt.is_overtaken = true;
@@ -350,8 +356,8 @@ impl LocalSnapshots {
 }
 
 impl SnapshotAttempt {
-    /// Returns the extra pause after an attempt that ends now. It grows with the attempt's
-    /// duration.
+    /// Returns the extra backoff after an attempt that ends now. It is proportional to the
+    /// attempt's duration.
     fn pause_ticks(&self, now: Tick) -> u64 {
         FULL_FACTOR * (now - self.started_at)
     }

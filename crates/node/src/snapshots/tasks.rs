@@ -36,7 +36,8 @@ pub enum Finished {
     Purged(Result<(), wal::Error>),
     /// Snapshots that never came into use were deleted, such as one that raft ignored.
     Removed(Result<(), wal::Error>),
-    /// A rewrite has deleted the older snapshots. The flag tells whether the other old files are gone.
+    /// A rewrite has deleted the older snapshots. The flag is true if no old WAL file remains and
+    /// no incoming transfer was in progress.
     Rewritten(Result<bool, wal::Error>),
 }
 
@@ -103,8 +104,8 @@ impl SnapshotTasks {
         });
     }
 
-    /// Prepares `state` for a transfer with raft's snapshot `message`. It writes no file.
-    /// `estimated_bytes` is its expected size.
+    /// Prepares `state` for a transfer with raft's snapshot `message`, without writing a file.
+    /// `estimated_bytes` is the expected size of the snapshot.
     pub fn copy(
         &mut self,
         state: impl Future<Output = (Meta, WriteSnapshot)> + Send + 'static,
@@ -142,13 +143,15 @@ impl SnapshotTasks {
         });
     }
 
-    /// Deletes the snapshots before `index`, and waits for the WAL's response.
+    /// Deletes the snapshots before `index`, and waits for the WAL to report whether any of its old
+    /// files remain.
     pub fn finish_rewrite(&mut self, index: u64, has_retired_files: oneshot::Receiver<bool>) {
         let files = self.files.clone();
         self.running.spawn(async move {
             let purge = move || {
-                // A stalled transfer may hold an old state. If it ends before this check, the purge
-                // deletes its snapshot.
+                // A stalled incoming transfer may hold an old state, which makes the rewrite
+                // incomplete. Check for transfers before the purge: if a transfer ends before this
+                // check, the purge deletes its snapshot.
                 let has_incoming = files.has_incoming()?;
                 files.purge(1, index).map(|()| has_incoming)
             };

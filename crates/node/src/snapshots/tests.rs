@@ -88,7 +88,7 @@ fn retained_log_grows_with_the_state() {
     }
 }
 
-/// The entries after the snapshot take their space anyway.
+/// The entries after the snapshot stay even if space is short, because a restart needs them.
 #[tokio::test]
 async fn retained_log_makes_way_if_space_is_short() {
     for (free_bytes, start) in [(500, 1), (499, 30)] {
@@ -226,7 +226,7 @@ fn rewrite_is_refused_while_the_last_one_is_stuck() {
     }
 }
 
-/// The member's own snapshot would appear after the deletion, with a state from before it.
+/// The member's own snapshot contains an old state, and its file would appear after the deletion.
 #[test]
 fn rewrite_waits_for_an_overtaken_snapshot() {
     let ((wal, _disk), core) = (new_log(16 << 10, 100), new_core(&[1], &[]));

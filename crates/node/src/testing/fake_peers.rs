@@ -1,4 +1,4 @@
-//! Members that the node's tests control, in the place of a transport.
+//! A fake transport, whose simulated members the node's tests control.
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
@@ -44,9 +44,10 @@ pub struct FakePeersState {
     /// Members behind slow links, with the last index received, or 0 if the next message is still
     /// in flight.
     pub slow: BTreeMap<u64, u64>,
-    /// Members that have no space for entries, and where their logs end.
+    /// Members that have no space for entries, each with the last index of its log.
     pub full: BTreeMap<u64, u64>,
-    /// Members that accept only entries that continue their logs, and where those end.
+    /// Members that accept only entries that continue their log, each with the last index of that
+    /// log.
     pub log_ends: BTreeMap<u64, u64>,
     /// The appends with entries that these members have accepted.
     pub accepted: Vec<Packet>,
@@ -290,7 +291,7 @@ pub fn agree(message: &Message) -> Option<Message> {
         MsgRequestVote => MsgRequestVoteResponse,
         MsgAppend => MsgAppendResponse,
         MsgHeartbeat => MsgHeartbeatResponse,
-        // It is told to take over, and wins its election immediately.
+        // The member is the target of a leadership transfer, and wins its election immediately.
         MsgTimeoutNow => MsgHeartbeat,
         _ => return None,
     };

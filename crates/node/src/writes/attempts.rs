@@ -29,12 +29,14 @@ impl Attempts {
         self.open -= 1;
     }
 
-    /// Whether the request may take effect without a further attempt. It must not be rejected then.
+    /// Whether the request may take effect without a further attempt. Such a request must not be
+    /// rejected.
     pub fn may_take_effect(self) -> bool {
         self.open > 0
     }
 
-    /// Returns the outcome of a request that has timed out. `rejection` says what has delayed it.
+    /// Returns the outcome of a request that has timed out. `rejection` is the cause of the delay,
+    /// which the client gets if no attempt is open.
     pub fn failure(self, rejection: Rejection) -> Failure {
         if self.may_take_effect() { Failure::Unknown } else { Failure::Rejected(rejection) }
     }

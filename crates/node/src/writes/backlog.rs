@@ -1,8 +1,8 @@
-//! Notices when the leader's entries wait longer than the request timeout for their commit.
+//! Detects when the leader's entries stay uncommitted for longer than the request timeout.
 //!
 //! For example, the links carry 1 Mbit/s, and clients write values of 1 MB. Each write times out,
 //! but its entry stays in the log, and all later writes wait behind it. So the leader rejects new
-//! writes until it has caught up, and says so in its health report.
+//! writes until the commit index has caught up, and lists the backlog in its health report.
 
 use crate::core::Core;
 use crate::recent_indexes::RecentIndexes;
@@ -25,7 +25,8 @@ impl UncommittedBacklog {
         self.last_indexes.push(core.last_index());
     }
 
-    /// Whether this member leads, and an entry has waited for a whole request timeout.
+    /// Whether this member is the leader, and an entry has been uncommitted for a whole request
+    /// timeout.
     pub fn is_overdue(&self, core: &Core) -> bool {
         self.last_indexes.is_full() && core.commit_index() < self.last_indexes.oldest() && core.is_leader()
     }

@@ -1,8 +1,9 @@
-//! A follower's part of a write: it forwards its clients' writes to the leader, in batches.
+//! The follower's side of the write path: it forwards its clients' writes to the leader in batches.
 //!
-//! A batch passes the follower's window, and then the leader's. The leader's response only says
-//! whether it has appended a write. The client gets its result when this member applies the entry,
-//! so a follower that is far behind the leader forwards nothing.
+//! A batch must be admitted by the follower's window, and then by the leader's window. The leader's
+//! response only says whether the leader has appended a write. The client gets its result when this
+//! member applies the entry. A follower that is far behind the leader could not apply the entry in
+//! time, so it forwards nothing.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -23,14 +24,14 @@ use crate::formats::forward::{Admission, Forward, HighLatencyDisk, Receipt};
 use crate::recent_indexes::RecentIndexes;
 use crate::timer::{Tick, duration, ticks};
 
-/// The state of a follower of one leader.
+/// A follower's state for forwarding writes. Each change of leader replaces it.
 pub struct Follower {
     id: MemberId,
     pub leader: MemberId,
     limits: WriteLimits,
-    /// Counts the batches in `unanswered`, and so bounds them.
+    /// Limits the bytes in flight to the leader, and thus the size of `unanswered`.
     pub window: Window,
-    /// The batches without a response, by number.
+    /// The forwarded batches to which the leader has not responded yet, by batch number.
     unanswered: BTreeMap<u64, Vec<Proposed>>,
     sent_receipt: Option<Receipt>,
     /// Whether the leader's last response reported a hung disk.
@@ -53,31 +54,37 @@ impl Follower {
         }
     }
 
-    /// Records the measurements of a tick.
+    /// Records the leader's applied index and the round trip to the leader. Call it once per tick.
     pub fn observe(&mut self, leader_applied: u64, round_trip: Duration) {
         self.leader_indexes.push(leader_applied);
         self.window.set_path(PathEstimate { round_trip, ..PathEstimate::default() });
     }
 
-    /// Returns how long ago the leader has applied the next entry that this member needs. The newest
-    /// sample does not count, because its entries may have arrived a moment ago.
+    /// Returns this follower's lag: how long ago the leader applied the next entry that the
+    /// follower needs.
+    ///
+    /// The newest sample of the leader's applied index does not count, because its entries may have
+    /// arrived only a moment ago.
     fn lag(&self, core: &Core) -> Duration {
         let lag_ticks = self.leader_indexes.ticks_above(core.commit_index().min(core.durable_index()));
         duration(lag_ticks.saturating_sub(1), self.limits.tick)
     }
 
-    /// Returns whether the lag alone would leave a new write less than its reserve.
+    /// Returns whether the lag is so long that a new write would have less than its reserve left of
+    /// the request timeout.
     fn is_far_behind(&self, core: &Core) -> bool {
         self.lag(core) > self.limits.request_timeout - self.limits.reserve()
     }
 
-    /// Returns the time that an overload adds to a write after it has left this member: its way to
-    /// the leader, as long again for its turn there, and the lag, which may still grow.
+    /// Estimates the delay that an overload adds to a write after this member has forwarded it.
+    ///
+    /// The write takes one forwarding time to reach the leader, and about as long again in the
+    /// leader's queue. The follower's lag counts 1.5 times, because it may still grow.
     pub fn overload_delay(&self, core: &Core) -> Duration {
         2 * self.window.forwarding_time() + self.lag(core) * 3 / 2
     }
 
-    /// Returns why writes time out, if this follower knows more than that the cluster is busy.
+    /// Returns the cause of write timeouts, if this follower knows a more specific one than `Busy`.
     pub fn delay_cause(&self, core: &Core) -> Option<Rejection> {
         if self.leader_hangs {
             Some(Rejection::DiskHung)
@@ -86,7 +93,8 @@ impl Follower {
         }
     }
 
-    /// Tells the leader how much of the log has arrived at a high-latency disk, if that is news.
+    /// Sends the leader a receipt with this follower's last index and the speed of its high-latency
+    /// disk. Sends nothing if the previous receipt was the same.
     pub fn send_receipt(&mut self, core: &Core, disk: HighLatencyDisk, outbox: &mut Vec<Message>) {
         let receipt = Receipt { index: core.last_index(), disk };
         if self.sent_receipt.replace(receipt) != Some(receipt) {
@@ -96,8 +104,9 @@ impl Follower {
 
     /// Forwards as many waiting writes as the window allows.
     ///
-    /// A follower that is far behind keeps them until it has caught up. If they time out meanwhile,
-    /// they are in no log, and their clients can safely try another member.
+    /// A follower that is far behind holds the writes back until it has caught up. A write that
+    /// times out before it is forwarded is in no log, so its client can safely retry at another
+    /// member.
     pub fn forward<A>(
         &mut self,
         own: &mut OwnWrites<A>,
@@ -130,7 +139,8 @@ impl Follower {
         self.window.send(batch, class, size_of_writes(&writes));
         self.unanswered.insert(batch, writes.clone());
 
-        // The batch must be appended before any of its writes times out, or gets too old.
+        // The leader must append the batch before any of its writes times out or reaches the age
+        // limit.
         let pending = || writes.iter().filter_map(|(request, _)| own.pending.get(*request));
         let until_deadline = duration(pending().map(|write| write.deadline).min()? - now, self.limits.tick);
         let timeout = until_deadline.min(pending().map(|write| write.expires_at).min()? - sent_at);
@@ -139,7 +149,8 @@ impl Follower {
         Some(Forward::Writes { batch, writes, timeout, reserve }.into_message(self.id, self.leader))
     }
 
-    /// Handles the leader's response to a batch. Returns the number of writes that it has shed.
+    /// Handles the leader's response to a batch. Returns the number of writes that the leader has
+    /// shed because they ran out of time in its queue.
     pub fn on_response<A>(
         &mut self,
         own: &mut OwnWrites<A>,
@@ -157,7 +168,7 @@ impl Follower {
         self.leader_hangs = rejected.iter().any(|(_, rejection)| *rejection == Rejection::DiskHung);
         let rejected = BTreeMap::from_iter(rejected.into_iter().map(|(request, why)| (request.counter, why)));
         let mut shed = 0;
-        // In reverse, because writes are requeued at the front.
+        // Iterate in reverse to keep the order, because each write is requeued at the front.
         for proposed in writes.iter().rev() {
             let Some(&rejection) = rejected.get(&proposed.0.counter) else { continue };
             if admission == Admission::TimedOut {
@@ -171,7 +182,8 @@ impl Follower {
         shed
     }
 
-    /// Retries a write if the leader's reason is temporary, and otherwise passes the rejection on.
+    /// Retries a write if the leader's rejection is temporary. Otherwise passes the rejection on to
+    /// the client.
     fn on_rejected<A>(&mut self, pending: &mut Pending<A>, proposed: &Proposed, rejection: Rejection) {
         if rejection == Rejection::Busy {
             self.window.back_off();
@@ -186,8 +198,10 @@ impl Follower {
         }
     }
 
-    /// Forgets the batches whose writes have all ended or are too old. The outbox may have dropped
-    /// such a batch, or its response may be lost.
+    /// Removes the unanswered batches whose writes have all completed or reached the age limit.
+    ///
+    /// The transport's outbox may have dropped such a batch, or the response may be lost. The batch
+    /// would then occupy the window forever.
     pub fn forget_ended<A>(&mut self, pending: &Pending<A>) {
         let now = Instant::now();
         let is_live = |(request, _): &Proposed| pending.get(*request).is_some_and(|write| now < write.expires_at);
@@ -196,7 +210,7 @@ impl Follower {
         }
     }
 
-    /// Retries the batches in flight, because they or their responses may be lost.
+    /// Retries the batches in flight, because the batches or their responses may have been lost.
     pub fn retry<A>(&mut self, own: &mut OwnWrites<A>, now: Tick) {
         for (batch, writes) in mem::take(&mut self.unanswered).into_iter().rev() {
             count_reached("node: forwarded writes have an unknown outcome");

@@ -39,7 +39,7 @@ pub struct GroupCommit {
 /// The batch whose commit latency is being measured.
 #[derive(Debug, PartialEq)]
 struct TimedBatch {
-    /// The counter of its last write. A member numbers its writes in arrival order.
+    /// The counter of its last write. A member numbers its writes in the order of admission.
     last: u64,
     sent_at: Instant,
 }

@@ -1,7 +1,7 @@
-//! The leader's part of a write: it appends its own writes and those of its followers to the log.
+//! The leader's side of the write path: it appends local and forwarded writes to the log.
 //!
-//! All of them share the leader's window. The members take turns, so that the clients of one cannot
-//! crowd out those of another.
+//! All writes share the leader's window. The leader serves the members in round-robin order, so
+//! that the clients of one member cannot starve those of another.
 
 use std::mem;
 use std::sync::Arc;
@@ -39,11 +39,11 @@ pub struct Leader {
     id: MemberId,
     rules: Rules,
     clock: Arc<Clock>,
-    /// Counts the entries that are appended, but not committed.
+    /// Limits the bytes that are appended but not yet committed.
     pub window: Window,
     /// The followers' batches that wait for the window, by class.
     queues: [ForwardedQueue; Class::ALL.len()],
-    /// A queue that holds more rejects further batches.
+    /// The size limit of each queue. The leader rejects further batches while a queue exceeds it.
     queued_bytes_max: usize,
     pub receipts: Receipts,
     pacing: Pacing,
@@ -68,7 +68,8 @@ impl Leader {
         }
     }
 
-    /// Queues a follower's batch, unless too little memory or time is left for a wait.
+    /// Queues a follower's batch. Rejects the batch as busy if its queue is full, or if the window
+    /// is full and the batch has no time left to wait.
     pub fn accept(&mut self, batch: ForwardedBatch, core: &Core, outbox: &mut Vec<Message>) {
         let class = Class::of(&batch.writes[0].1, self.rules);
         let is_late = self.window.room(class) == 0 && self.is_late(&batch, core, Instant::now());
@@ -86,7 +87,8 @@ impl Leader {
     fn is_late(&self, batch: &ForwardedBatch, core: &Core, now: Instant) -> bool {
         let forwarding_time = self.window.forwarding_time();
         let mut needed = batch.reserve.max(self.window.commit_time_max() + forwarding_time);
-        // A follower's lag ends at once after a stall, but it grows in an overload.
+        // The follower's lag counts only while there is a standing queue. Lag from a stall
+        // disappears as soon as the stall ends, but in an overload the lag keeps growing.
         if self.window.has_standing_queue() {
             let matched = core.progress(batch.from).map_or(0, |progress| progress.matched);
             let lag = duration(self.commit_indexes.ticks_above(matched), self.tick);
@@ -102,7 +104,7 @@ impl Leader {
 
     /// Appends as many waiting writes as the window allows.
     ///
-    /// Returns the last index of the followers' writes that it has appended, if any.
+    /// Returns the last index of the forwarded writes that were appended, if any.
     pub fn propose<A>(
         &mut self,
         own: &mut OwnWrites<A>,
@@ -113,8 +115,8 @@ impl Leader {
     ) -> Option<u64> {
         self.update_window(log, round_trips);
 
-        // Rejected writes are handled after the loops. Some return to the front of the queue, where
-        // the loops would take them again and again.
+        // Rejected writes are handled after the loops. Some of them are requeued at the front, so
+        // the loops would otherwise take the same writes forever.
         let mut rejected = Vec::new();
         let mut is_own_due = own.is_due(now);
         let mut is_limited = false;
@@ -137,9 +139,9 @@ impl Leader {
         }
         self.window.set_limited(is_limited);
 
-        // In reverse, because writes are requeued at the front.
+        // Iterate in reverse to keep the order, because each write is requeued at the front.
         for (proposed, rejection) in rejected.iter().rev() {
-            // On the leader itself, `NoLeader` means that it is not ready yet, so the write waits.
+            // Here, `NoLeader` means that this leader is not ready yet, so the write is retried.
             if *rejection == Rejection::NoLeader {
                 own.pending.not_proposed(std::slice::from_ref(proposed));
             } else {
@@ -150,7 +152,8 @@ impl Leader {
         forwarded_index
     }
 
-    /// Tells the window how far its entries have come.
+    /// Updates the window with the current path estimate, and with the entries that have reached a
+    /// quorum or have been committed.
     fn update_window(&mut self, log: &Log<'_>, round_trips: &RoundTrips) {
         if self.window.is_empty() {
             return;
@@ -163,16 +166,18 @@ impl Leader {
         self.window.on_finished(..=core.commit_index().min(core.durable_index()).min(released));
     }
 
-    /// Compares the progress of the followers with that of the quorum. Call it once per election
-    /// timeout.
+    /// Samples the followers' progress, so that pacing can compare it with the quorum's progress.
+    /// Call it once per election timeout.
     pub fn sample_followers(&mut self, core: &Core) {
         let followers = core.configuration().voters.iter().filter(|id| **id != self.id);
         let arrived = followers.map(|id| (*id, self.receipts.arrived(core, *id))).collect();
         self.pacing.sample(core.commit_index(), arrived, self.window.is_limited());
     }
 
-    /// Appends a batch of this member's writes, and adds those that break a rule to `rejected`.
-    /// Returns false if the log accepts no more writes for now.
+    /// Appends a batch of this member's own writes. Writes that fail the rules are added to
+    /// `rejected` instead.
+    ///
+    /// Returns false if the log currently accepts no more writes.
     fn append_own<A>(
         &mut self,
         own: &mut OwnWrites<A>,
@@ -199,8 +204,11 @@ impl Leader {
         false
     }
 
-    /// Appends the oldest writes of a follower, until they fill `room` bytes. Responds if that
-    /// completes their batch. Returns their last index, unless they are rejected.
+    /// Appends a follower's oldest writes, until they fill `room` bytes. Responds to the follower
+    /// once no write of the batch is left.
+    ///
+    /// Returns the last index of the log, or `None` if the batch has expired or the append has
+    /// failed.
     fn append_forwarded(
         &mut self,
         from: MemberId,
@@ -229,7 +237,7 @@ impl Leader {
         Some(log.core.last_index())
     }
 
-    /// Passes the writes that the rules keep out of the log to `reject`.
+    /// Removes the writes that fail the rules, and passes each of them to `reject`.
     fn remove_unacceptable(
         &self,
         writes: &mut Vec<Proposed>,
@@ -255,7 +263,8 @@ impl Leader {
         Ok(())
     }
 
-    /// Rejects the waiting batches that have expired, or that wait for a full window and are late.
+    /// Rejects the queued batches that have expired. While the window is full, also rejects the
+    /// batches that have too little time left for their commit.
     pub fn expire(&mut self, core: &Core, why: Rejection, outbox: &mut Vec<Message>) {
         let now = Instant::now();
         for class in Class::ALL {
@@ -270,7 +279,7 @@ impl Leader {
         }
     }
 
-    /// Returns all waiting batches to their followers, which may retry them.
+    /// Rejects all queued batches. Their followers may retry the writes.
     pub fn reject_all(&mut self, rejection: Rejection, outbox: &mut Vec<Message>) {
         for queue in &mut self.queues {
             while let Some(batch) = queue.pop_if(|_| true) {
@@ -279,7 +288,7 @@ impl Leader {
         }
     }
 
-    /// Panics if a queue is miscounted.
+    /// Panics if the byte counter of a queue is wrong.
     pub fn check_invariants(&self) {
         self.queues.iter().for_each(ForwardedQueue::check_invariants);
     }

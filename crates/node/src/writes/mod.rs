@@ -1,14 +1,16 @@
 //! Takes a client's write from the propose channel to its outcome.
 //!
-//! `proposals` is the entry point. It holds the member's `own_writes`, and the state of its role.
+//! `proposals` is the entry point. It holds the writes of this member's clients (`own_writes`), and
+//! the state of the member's current role.
 //!
-//! A write waits in a `queue` until the `window` has room, which depends on the `path` to a quorum.
-//! `group_commit` decides when a batch is complete. A `follower` forwards the batch, and the
-//! `leader` appends it, unless the `rules` reject a command. `pending` then holds the write until
-//! its outcome is known. After a failure, `attempts` tells a rejected write from an unknown outcome.
+//! A write waits in a `queue` until the `window` has room. The size of the window depends on the
+//! `path` to a quorum. `group_commit` decides when a batch is complete. A `follower` forwards the
+//! batch, and the `leader` appends it, unless the `rules` reject a command. `pending` tracks the
+//! write until its outcome is known. After a failure, `attempts` decides whether the write is
+//! rejected or has an unknown outcome.
 //!
-//! On the leader, `pacing` leaves room for a follower that has fallen behind, and `backlog` notices
-//! when the commits do.
+//! On the leader, `pacing` leaves bandwidth for a follower that has fallen behind, and `backlog`
+//! detects entries that stay uncommitted for too long.
 
 pub mod attempts;
 pub mod backlog;

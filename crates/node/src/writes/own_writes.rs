@@ -1,4 +1,4 @@
-//! The writes of this member's clients. They belong to the member, so they outlive each leader.
+//! Holds the writes of this member's clients. These writes survive a change of leader.
 
 use std::time::Duration;
 
@@ -16,10 +16,11 @@ use crate::timer::Tick;
 /// Maximum number of writes per batch.
 const BATCH_WRITES_MAX: usize = 1024;
 
-/// A write is rejected as busy if this many are in flight, or wait in the queue of its class.
+/// A new write is rejected as busy once the writes in flight and the queued writes of its class add
+/// up to this number.
 pub const WRITES_MAX: usize = 16_384;
 
-/// The sizes and times that bound a member's writes.
+/// The size and time limits for a member's writes.
 #[derive(Clone, Copy)]
 pub struct WriteLimits {
     /// Maximum batch size, unless the first command is larger.
@@ -30,8 +31,11 @@ pub struct WriteLimits {
 }
 
 impl WriteLimits {
-    /// Returns the *reserve*, the part of the request timeout that a write needs for its commit
-    /// behind a full window. A write that is still waiting when no more time is left is rejected.
+    /// Returns the *reserve*: the part of the request timeout that is set aside for a write's
+    /// commit.
+    ///
+    /// A write that still waits for a full window is rejected when only its reserve is left. If it
+    /// were admitted later, it might time out with an unknown outcome.
     pub fn reserve(&self) -> Duration {
         self.request_timeout * 2 / 5
     }
@@ -45,7 +49,8 @@ pub struct OwnWrites<A> {
     pub group_commit: GroupCommit,
     /// After a failed attempt, no write is proposed before this tick.
     pub not_before: Tick,
-    /// Starts at the boot number, a time in microseconds, so that no restart reuses a number.
+    /// The number of the last forwarded batch. It starts at the boot number, which is a time in
+    /// microseconds, so that no batch number is reused after a restart.
     last_batch_number: u64,
     batch_bytes: usize,
 }
@@ -70,16 +75,18 @@ impl<A> OwnWrites<A> {
         self.queues.iter().map(OwnQueue::len).sum()
     }
 
-    /// Returns the size of all commands.
+    /// Returns the size of all queued and pending commands.
     pub fn bytes(&self) -> usize {
         self.pending.bytes() + self.queues.iter().map(OwnQueue::bytes).sum::<usize>()
     }
 
-    /// Queues a write, or returns it if too many wait.
+    /// Queues a write. Returns the write as the error if too many writes are waiting.
     pub fn accept(&mut self, write: OwnWrite<A>, class: Class) -> Result<(), OwnWrite<A>> {
         let queue = &mut self.queues[class as usize];
         if class.is_large() {
-            // Within a tick, clients can send and abandon more than the memory holds.
+            // Abandoned writes are normally dropped once per tick. That is too late for large
+            // writes, because clients can send and abandon enough of them within a tick to exhaust
+            // the memory.
             queue.drop_abandoned();
         }
         if self.pending.len() + queue.len() >= WRITES_MAX {
@@ -98,19 +105,21 @@ impl<A> OwnWrites<A> {
         self.queues[class as usize].len() > 0 || self.pending.has_waiting(class)
     }
 
-    /// Returns whether the waiting writes should leave now.
+    /// Returns whether the waiting writes should be proposed now.
     pub fn is_due(&mut self, now: Tick) -> bool {
         let waiting = self.waiting();
         if waiting == 0 || now < self.not_before {
             return false;
         }
-        // Group commit waits for half of the writes. If that half exceeds a batch, waiting would gain
-        // nothing.
+        // Group commit waits until half of the writes have accumulated. If that half exceeds the
+        // maximum batch size, waiting would gain nothing.
         self.bytes() > 2 * self.batch_bytes || self.group_commit.is_due(waiting, self.len())
     }
 
-    /// Opens an attempt for the next batch of a class: its retries, or else the new writes that fill
-    /// `room` bytes. The batch is empty if those writes were too old.
+    /// Returns the next batch of a class, and opens an attempt for each of its writes.
+    ///
+    /// Retries come first. If there are none, new writes are admitted until they fill `room` bytes.
+    /// The batch is empty if all of these writes have reached the age limit.
     pub fn take_batch(&mut self, class: Class, mut room: usize, now: Instant) -> Vec<Proposed> {
         if !self.pending.has_waiting(class) {
             while room > 0
@@ -129,8 +138,8 @@ impl<A> OwnWrites<A> {
         self.last_batch_number
     }
 
-    /// Rejects the queued writes of a class that are too old, or that time out by
-    /// `latest_deadline`. Returns their number.
+    /// Rejects the queued writes of a class that have reached the age limit, or whose deadline is
+    /// at or before `latest_deadline`. Returns the number of rejected writes.
     pub fn reject_queued(&mut self, class: Class, latest_deadline: Tick, why: Rejection) -> u64 {
         let (queue, now) = (&mut self.queues[class as usize], Instant::now());
         queue.drop_abandoned();

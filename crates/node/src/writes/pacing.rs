@@ -1,38 +1,41 @@
-//! Slows an overloaded leader to the pace of a follower that the others crowd out of its link.
+//! Slows an overloaded leader down, so that a follower with too little bandwidth can catch up.
 //!
-//! Two followers share the leader's link, and TCP rarely divides it evenly. The quorum needs only
-//! the faster one, so the other falls further and further behind while the link is full, and its
-//! clients time out. A shorter queue does not help, because the link stays full.
+//! Two followers share the leader's link, and TCP rarely divides the bandwidth evenly. The quorum
+//! needs only the faster follower. While the link is saturated, the slower follower therefore falls
+//! further and further behind, and its clients time out. A shorter queue does not help, because the
+//! link stays saturated.
 //!
-//! So the window follows the *laggard* until that has caught up: for every four entries that arrive
-//! there, three leave the window. For example, the link carries 70 entries per second, of which the
-//! followers get 40 and 30. With pacing, they get 30 and 40, and a lag of one second is gone after
-//! four. The quorum then sets the pace again.
+//! So the slower follower, the *laggard*, paces the window until it has caught up: for every four
+//! entries that reach the laggard, three entries leave the window. For example, the link carries 70
+//! entries per second, of which the faster follower gets 40 and the laggard 30. With pacing, they
+//! get 30 and 40, and a lag of one second is gone after four seconds. The quorum then sets the pace
+//! again.
 //!
-//! A follower that is not a quarter as fast as the quorum, or that pacing does not bring to half of
-//! the quorum's former speed, has a bottleneck of its own, and is left behind. Nothing is paced
-//! unless the quorum itself limits the writes.
+//! Pacing cannot help a follower that has a bottleneck of its own, such as a slow disk. So a
+//! follower becomes the laggard only if it advances at more than a quarter of the quorum's speed.
+//! Pacing ends unless it brings the laggard above half of the quorum's former speed. Pacing starts
+//! only in an overload, when writes are waiting for the window.
 
 use std::collections::BTreeMap;
 
 use raftkv_cluster::MemberId;
 
-/// Finds the laggard, and sets the pace of the window by it.
+/// Finds the laggard, and limits the rate at which entries leave the window.
 #[derive(Default)]
 pub struct Pacing {
     /// The commit index at the last sample.
     commit: u64,
-    /// The last index that had arrived at each follower then.
+    /// The last index that had arrived at each follower at the last sample.
     arrived: BTreeMap<MemberId, u64>,
     laggard: Option<Laggard>,
 }
 
-/// A follower that sets the pace, and the state of the log when it began to.
+/// A follower that sets the pace, and the state of the log when pacing began.
 struct Laggard {
     id: MemberId,
     commit: u64,
     arrived: u64,
-    /// The entries that the quorum had committed in one sample.
+    /// The number of entries that the quorum committed in the last sample interval before pacing.
     quorum_progress: u64,
 }
 
@@ -80,7 +83,8 @@ mod tests {
 
     const UNPACED: u64 = u64::MAX;
 
-    /// Takes samples of the commit index and of member 2. Returns the released index after the last.
+    /// Takes samples of the commit index and of member 2. Returns the released index after the
+    /// last.
     fn released_after(samples: &[(u64, u64)], is_overloaded: bool) -> u64 {
         let mut pacing = Pacing::default();
         for &(commit, arrived) in samples {

@@ -1,9 +1,9 @@
-//! Finds the latency of the path on which a write travels, and how far the log has come on it.
+//! Estimates the latency of the replication path, and tracks which entries have reached a quorum.
 //!
-//! A follower acknowledges entries after its fsync. If that is slow, the acknowledgement says
-//! little about the link. So a follower with a high-latency disk also sends a *receipt* as soon as
-//! entries arrive, with the measurements of that disk. Members with fast disks send no extra
-//! message.
+//! A follower acknowledges entries after its fsync. If the fsync is slow, the timing of the
+//! acknowledgement says little about the link. So a follower with a high-latency disk also sends a
+//! *receipt* as soon as entries arrive. The receipt includes the latency and the bandwidth of that
+//! disk. Members with fast disks send no receipts.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -16,7 +16,7 @@ use super::window::{PathEstimate, ROUND_TRIP_MEMORY};
 use crate::core::Core;
 use crate::formats::forward::{HighLatencyDisk, Receipt};
 
-/// The interval of the samples, at which the transport measures the round trips.
+/// The interval between round-trip samples. The transport measures at most this often.
 pub const ROUND_TRIP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The recent round trips to each peer, oldest first.
@@ -24,8 +24,10 @@ pub const ROUND_TRIP_INTERVAL: Duration = Duration::from_secs(1);
 pub struct RoundTrips(BTreeMap<MemberId, VecDeque<Duration>>);
 
 impl RoundTrips {
-    /// Takes the last round trips from the transport. Members that can elect a leader are closer
-    /// than the election timeout, so a longer round trip has only measured a queue.
+    /// Records the transport's latest round trip to each peer.
+    ///
+    /// Each sample is capped at the election timeout. Members that can elect a leader have a
+    /// shorter round trip than that, so a longer sample has only measured queueing delay.
     pub fn sample(&mut self, connections: &[PeerStatus], election_timeout: Duration) {
         self.0.retain(|id, _| connections.iter().any(|peer| peer.id == *id));
         for peer in connections {
@@ -38,8 +40,9 @@ impl RoundTrips {
         }
     }
 
-    /// Returns the shortest recent round trip to a peer, as in BBR. A single sample can include a
-    /// queue or a retransmission, and would make the link seem both distant and wide.
+    /// Returns the shortest recent round trip to a peer, as in BBR. A single sample can include
+    /// queueing delay or a retransmission, which would overstate both the latency and the bandwidth
+    /// of the link.
     pub fn to(&self, id: MemberId) -> Duration {
         self.0.get(&id).and_then(|samples| samples.iter().min().copied()).unwrap_or_default()
     }
@@ -60,7 +63,8 @@ impl Receipts {
         self.0.get(&id).map_or(matched, |receipt| receipt.index.clamp(matched, core.last_index().max(matched)))
     }
 
-    /// Returns the path from this leader to a quorum, and the last index that has arrived there.
+    /// Returns the estimate for the path from this leader to a quorum, and the last index that has
+    /// reached a quorum.
     ///
     /// Only the follower that completes the quorum is measured.
     pub fn path_to_quorum(
@@ -73,7 +77,8 @@ impl Receipts {
         let Some((id, matched)) = last_of_quorum(core) else {
             return (PathEstimate { round_trip: Duration::ZERO, high_latency_disks: [own_disk, None] }, own_index);
         };
-        // A follower whose disk has recovered acknowledges entries beyond its last receipt.
+        // Ignore an outdated receipt. A follower whose disk has recovered sends no more receipts,
+        // so it acknowledges entries beyond its last one.
         let receipt = self.0.get(&id).filter(|receipt| receipt.index >= matched);
         let high_latency_disks = [own_disk, receipt.map(|receipt| receipt.disk)];
         let path = PathEstimate { round_trip: round_trips.to(id), high_latency_disks };
@@ -81,7 +86,8 @@ impl Receipts {
     }
 }
 
-/// Returns the slowest follower of the fastest quorum, and the last index that it has stored.
+/// Returns the follower that completes the quorum, and the last index that it has stored. That is
+/// the slowest follower of the fastest quorum.
 fn last_of_quorum(core: &Core) -> Option<(MemberId, u64)> {
     let voters = &core.configuration().voters;
     let position = quorum(voters.len()).checked_sub(2)?;

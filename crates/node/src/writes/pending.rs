@@ -39,9 +39,10 @@ pub struct Pending<A> {
 pub struct OwnWrite<A> {
     pub command: Bytes,
     pub reply: WriteReply<A>,
-    /// The tick at which the write times out. Ticks stand still while the process is paused.
+    /// The tick at which the write times out. Ticks do not advance while the process is paused.
     pub deadline: Tick,
-    /// The time from which the write is too old for an attempt. This clock runs during a pause.
+    /// The time at which the write reaches the age limit, and gets no further attempt. Unlike
+    /// ticks, this clock keeps running while the process is paused.
     pub expires_at: Instant,
 }
 
@@ -109,12 +110,12 @@ impl<A> Pending<A> {
 
     /// Returns the oldest waiting writes of a class, to propose them together.
     ///
-    /// There are at most `count`. Their commands have at most `bytes` bytes, unless the first is
-    /// larger. Opens an attempt for each, which [`Pending::not_proposed`] or [`Pending::rejected`]
-    /// closes.
+    /// Returns at most `count` writes. Their commands total at most `bytes` bytes, unless the first
+    /// command alone is larger. Opens an attempt for each write, which [`Pending::not_proposed`] or
+    /// [`Pending::rejected`] closes.
     ///
-    /// Every attempt begins here, so this is where a write that is too old stops. It is rejected,
-    /// unless an earlier attempt may have reached a log.
+    /// Every attempt begins here, so this method enforces the age limit. A write that is too old is
+    /// rejected, unless an earlier attempt may have reached a log.
     pub fn take(&mut self, class: Class, count: usize, bytes: usize, now: Instant) -> Vec<Proposed> {
         let mut taken = Vec::with_capacity(count.min(self.waiting[class as usize].len()));
         let (node, boot) = (self.node, self.boot);
@@ -166,8 +167,8 @@ impl<A> Pending<A> {
         }
     }
 
-    /// Records a rejection, without retrying. A write that an earlier attempt may have brought into
-    /// a log waits for its commit or its deadline.
+    /// Records a rejection, without retrying. If an earlier attempt may have reached a log, the
+    /// write stays pending until its commit or its deadline.
     pub fn give_up(&mut self, (request, _): &Proposed, rejection: Rejection) {
         let Some(write) = self.find(request.counter) else { return };
         write.attempts.close();
@@ -224,7 +225,7 @@ impl<A> Pending<A> {
 
     /// Fails the writes whose deadline has passed, and those that are too old and in no log.
     ///
-    /// `rejection` is the reason for those that reached no log.
+    /// `rejection` is the reason reported for the writes that reached no log.
     pub fn expire(&mut self, now: Tick, rejection: Rejection) -> Expired {
         let mut expired = Expired { rejected: 0, unknown: 0 };
         let instant = Instant::now();

@@ -3,8 +3,9 @@
 //! A write waits in the queue of its class until the window has room. It is rejected instead if too
 //! little time is left for its commit, or if it is older than [`WRITE_AGE_MAX`].
 //!
-//! The member's own writes survive a change of leader. Everything that was measured under the
-//! previous leader, such as the window, is part of the [`Role`], which such a change replaces.
+//! The member's own writes survive a change of leader. Measurements that depend on the leader, such
+//! as the window, belong to the [`Role`]. Each change of leader replaces the role, and so discards
+//! those measurements.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,11 +36,11 @@ use crate::formats::forward::{Admission, Receipt};
 use crate::membership::peer_table::PeerTable;
 use crate::timer::{Tick, ticks};
 
-/// How long a timed-out write is reported, in request timeouts. A later successful write ends that
-/// early.
+/// How long the health report mentions a timed-out write, in request timeouts. A later successful
+/// write clears the report early.
 const FAILURE_WINDOW_TIMEOUTS: u64 = 2;
 
-/// The writes that wait at this member, and what it does with them in its current role.
+/// The writes that wait at this member, and the state of the member's current role.
 pub struct Proposals<A> {
     id: MemberId,
     limits: WriteLimits,
@@ -55,7 +56,7 @@ pub struct Proposals<A> {
 }
 
 enum Role {
-    /// The writes wait for an election.
+    /// No leader is known, so writes wait for an election.
     NoLeader,
     Leader(Box<Leader>),
     Follower(Box<Follower>),
@@ -71,8 +72,8 @@ impl Role {
     }
 }
 
-/// When this member's writes have last failed. A new leader does not reset it, because leaders may
-/// keep failing at their first large write.
+/// Records when this member's writes last failed. A change of leader does not reset these times,
+/// because each new leader may fail again at its first large write.
 #[derive(Default)]
 struct RecentFailures {
     /// The tick at which a write timed out, unless one has succeeded since.
@@ -106,7 +107,7 @@ impl<A> Proposals<A> {
         }
     }
 
-    /// Queues a write of this member's clients, or rejects it if too many wait.
+    /// Queues a write from a client of this member, or rejects it if too many writes are waiting.
     pub fn accept(&mut self, command: Bytes, received_at: Instant, reply: WriteReply<A>, deadline: Tick) {
         let class = Class::of(&command, self.rules);
         let write = OwnWrite { command, reply, deadline, expires_at: received_at + WRITE_AGE_MAX };
@@ -116,7 +117,7 @@ impl<A> Proposals<A> {
         }
     }
 
-    /// Rejects a write of this member's clients at once.
+    /// Rejects a write from a client of this member, without queueing it.
     pub fn reject(&mut self, reply: WriteReply<A>, rejection: Rejection, now: Tick) {
         channel::respond(reply, Err(Failure::Rejected(rejection)));
         if rejection == Rejection::Busy {
@@ -134,7 +135,7 @@ impl<A> Proposals<A> {
 
     /// Proposes as many waiting writes as the window allows, if there is a leader.
     ///
-    /// Returns the last index of the followers' writes that it has appended, if any.
+    /// Returns the last index of the forwarded writes that were appended, if any.
     pub fn propose(&mut self, log: &mut Log<'_>, peers: &dyn Peers, now: Tick) -> Option<u64> {
         match &mut self.role {
             Role::NoLeader => None,
@@ -143,7 +144,7 @@ impl<A> Proposals<A> {
                 if let Some(disk) = log.wal.meter.high_latency {
                     follower.send_receipt(log.core, disk, &mut self.outbox);
                 }
-                // Asking the transport takes two locks, so a follower without writes does not.
+                // `can_send` takes two locks in the transport, so skip it if no write is waiting.
                 let is_connected = self.own.waiting() > 0 && peers.can_send(follower.leader);
                 follower.forward(&mut self.own, log.core, is_connected, &mut self.outbox, now);
                 None
@@ -151,7 +152,7 @@ impl<A> Proposals<A> {
         }
     }
 
-    /// Returns all batches that wait at this leader to their followers.
+    /// Rejects all forwarded batches that are queued at this leader.
     pub fn reject_forwarded(&mut self, rejection: Rejection) {
         if let Role::Leader(leader) = &mut self.role {
             leader.reject_all(rejection, &mut self.outbox);
@@ -172,7 +173,8 @@ impl<A> Proposals<A> {
         }
     }
 
-    /// Retries the batches in flight to the leader, because they or their responses may be lost.
+    /// Retries the batches in flight to the leader, because the batches or their responses may have
+    /// been lost.
     pub fn retry_forwards(&mut self, now: Tick) {
         if let Role::Follower(follower) = &mut self.role {
             follower.retry(&mut self.own, now);
@@ -188,13 +190,13 @@ impl<A> Proposals<A> {
         Some(client)
     }
 
-    /// Tells group commit how far the log is committed.
+    /// Tells group commit which of this member's writes have been committed.
     pub fn note_committed(&mut self) {
         self.own.group_commit.committed(self.own.pending.oldest());
     }
 
-    /// Starts a new role, and retries all pending writes. The new leader may lack what the previous
-    /// one has accepted.
+    /// Starts a new role, and retries all pending writes. The new leader may lack writes that the
+    /// previous leader accepted.
     pub fn leader_changed(&mut self, leader: Option<MemberId>) {
         self.reject_forwarded(Rejection::NoLeader);
         self.role = match leader {
@@ -211,7 +213,7 @@ impl<A> Proposals<A> {
         }
     }
 
-    /// Ends the pause after a rejected write.
+    /// Ends the backoff that follows a failed attempt.
     pub fn retry_now(&mut self) {
         self.own.not_before = Tick::START;
     }
@@ -246,8 +248,8 @@ impl<A> Proposals<A> {
         self.metrics.admission_bandwidth_bytes_per_second.set(window.map_or(0.0, Window::bandwidth) as i64);
     }
 
-    /// Fails the writes that have timed out or are too old. `why` is the reason for those that are
-    /// in no log.
+    /// Fails the writes that have timed out or reached the age limit. `why` is the reason reported
+    /// for the writes that are in no log.
     pub fn expire(&mut self, core: &Core, now: Tick, mut why: Rejection) {
         match &mut self.role {
             Role::NoLeader => {}
@@ -273,8 +275,11 @@ impl<A> Proposals<A> {
         self.metrics.proposals_pending.set(self.own.len() as i64);
     }
 
-    /// Rejects the writes that wait for a full window, and whose commit might come too late. Their
-    /// outcome would otherwise be unknown. Returns their number.
+    /// Rejects the writes that wait for a full window and have too little time left for their
+    /// commit. Returns the number of rejected writes.
+    ///
+    /// If such a write were admitted, it might time out in the log, and its outcome would be
+    /// unknown.
     fn shed_load(&mut self, core: &Core, now: Tick) -> u64 {
         let Some(window) = self.role.window() else { return 0 };
         let mut needed = self.limits.reserve().max(window.commit_time_max());
@@ -294,8 +299,10 @@ impl<A> Proposals<A> {
         shed
     }
 
-    /// Records writes that were rejected as busy. That is normal in an overload, so it counts as a
-    /// timeout only after a request timeout without a success.
+    /// Records writes that were rejected as busy.
+    ///
+    /// Load shedding is normal in an overload. It is reported as a write timeout only if it has
+    /// lasted for a request timeout without any successful write.
     fn note_shed(&mut self, writes: u64, now: Tick) {
         if writes == 0 {
             return;
@@ -455,7 +462,8 @@ mod tests {
         proposals.outbox.drain(..).map(|message| Forward::read(&message).unwrap()).collect()
     }
 
-    /// Forwards the waiting writes to member 2. Returns the number and the first write of each batch.
+    /// Forwards the waiting writes to member 2. Returns the number and the first write of each
+    /// batch.
     fn forward(proposals: &mut Proposals<()>, now: Tick) -> Vec<(u64, RequestId)> {
         propose(proposals, &mut new_core(&[1, 2], &[]), &mut new_log(8 << 10, 0).0, now);
         let describe = |forward| match forward {

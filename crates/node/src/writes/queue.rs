@@ -14,10 +14,12 @@ use tokio::time::Instant;
 use super::pending::{OwnWrite, Proposed};
 use crate::formats::forward::{Admission, Forward};
 
-/// The writes of this member's clients, oldest first. The memory of those clients bounds them.
+/// The queued writes of this member's clients, oldest first. Each write counts toward its client's
+/// memory limit, which bounds the size of the queue.
 ///
-/// They have no request ID yet, because members skip a write as a duplicate if too many with a
-/// higher ID have overtaken it.
+/// These writes get their request IDs only on admission. A write may be overtaken by many others
+/// while it is queued, and members skip a write as a duplicate once too many writes with higher IDs
+/// have been applied.
 pub struct OwnQueue<A> {
     writes: VecDeque<OwnWrite<A>>,
     bytes: usize,
@@ -48,7 +50,8 @@ impl<A> OwnQueue<A> {
         self.writes.pop_front_if(condition).inspect(|write| self.bytes -= write.command.len())
     }
 
-    /// Drops the writes whose clients have left, and whose memory thus counts toward no limit.
+    /// Drops the writes whose clients no longer wait for a result. The memory of such a write
+    /// counts toward no client's limit.
     pub fn drop_abandoned(&mut self) {
         self.writes.retain(|write| {
             let is_abandoned = write.reply.is_closed();
@@ -65,7 +68,7 @@ impl<A> OwnQueue<A> {
     }
 }
 
-/// The followers' batches at the leader, oldest first. The leader bounds their size.
+/// The forwarded batches that wait at the leader, oldest first. The leader limits their total size.
 #[derive(Default)]
 pub struct ForwardedQueue {
     batches: VecDeque<ForwardedBatch>,
@@ -87,7 +90,8 @@ impl ForwardedQueue {
         self.batches.push_back(batch);
     }
 
-    /// Puts the rest of a batch back, ahead of its follower's later ones.
+    /// Requeues the rest of a batch at the front, so that it stays ahead of its follower's later
+    /// batches.
     pub fn push_front(&mut self, batch: ForwardedBatch) {
         self.bytes += batch.bytes();
         self.batches.push_front(batch);
@@ -99,8 +103,9 @@ impl ForwardedQueue {
         self.batches.remove(position).inspect(|batch| self.bytes -= batch.bytes())
     }
 
-    /// Returns the next member that has a write, in the order of IDs and then from the start.
-    /// `own_id` is the leader, if it has a write of its own.
+    /// Returns the next member that has a waiting write, in round-robin order by member ID.
+    ///
+    /// `own_id` is the leader's ID if the leader has a write of its own to append.
     pub fn next_turn(&mut self, own_id: Option<MemberId>) -> Option<MemberId> {
         let members = self.batches.iter().map(|batch| batch.from).chain(own_id);
         let next = members.min_by_key(|id| (Some(*id) <= self.last_turn, *id))?;
@@ -118,17 +123,19 @@ impl ForwardedQueue {
 pub struct ForwardedBatch {
     pub from: MemberId,
     number: u64,
-    /// The writes that still wait.
+    /// The writes that are neither appended nor rejected yet.
     pub writes: Vec<Proposed>,
     pub rejected: Vec<(RequestId, Rejection)>,
     /// The time from which its writes must not be appended.
     pub expires_at: Instant,
-    /// The time before `expires_at` that the follower needs for the commit.
+    /// The time that the follower needs for the commit. The batch stops waiting for a full window
+    /// at least this long before `expires_at`.
     pub reserve: Duration,
 }
 
 impl ForwardedBatch {
-    /// Returns a batch that arrives now. Its `timeout` counts on this member's clock from here on.
+    /// Creates a batch that has just arrived. Its `timeout` starts now, on this member's clock, so
+    /// the clocks of two members are never compared.
     pub fn new(from: MemberId, number: u64, writes: Vec<Proposed>, timeout: Duration, reserve: Duration) -> Self {
         let expires_at = Instant::now() + timeout.min(WRITE_AGE_MAX);
         ForwardedBatch { from, number, writes, rejected: Vec::new(), expires_at, reserve: reserve.min(WRITE_AGE_MAX) }

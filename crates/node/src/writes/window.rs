@@ -1,8 +1,8 @@
-//! The rule that admits writes: a limit on the bytes in flight, sized from their acknowledgements.
+//! Admission control for writes: a limit on the bytes in flight, sized from their acknowledgements.
 //!
-//! The log is one queue, so a write commits only after all writes before it. The *window* keeps
-//! that queue short. It holds what the *path* to a quorum delivers in its latency plus half a
-//! second:
+//! The log is a single queue, so a write commits only after all writes before it. The *window*
+//! keeps that queue short. Its size is the number of bytes that the replication *path* to a quorum
+//! delivers during the path's latency plus half a second:
 //!
 //! ```text
 //! window = bandwidth × (round trip + 2 × fixed fsync latency + 500 ms)
@@ -11,12 +11,15 @@
 //! A write waits for up to two fsyncs: the one in progress, and its own. The bandwidth is the best
 //! recent delivery rate, as in BBR (Cardwell et al., 2016).
 //!
-//! For example, 64 clients write values of 100 kB over a link of 600 kB/s. Four writes are in
-//! flight, and a small write takes 0.7 s instead of 10 s. If the link is fast, but its round trip
-//! takes 600 ms, the first write takes less than 25 ms more than that. That implies at least
-//! 4 MB/s, so 44 writes follow at once, and the rest one round trip later.
+//! For example, 64 clients write values of 100 kB over a link of 600 kB/s. The window keeps four
+//! writes in flight, so a small write takes 0.7 s instead of 10 s.
 //!
-//! The leader has a window for its log, and a follower one for the writes that it forwards.
+//! Now take a fast link with a round trip of 600 ms. The first write is acknowledged less than
+//! 25 ms later than the round trip alone would allow. That implies at least 4 MB/s, so 44 writes
+//! follow at once, and the rest one round trip later.
+//!
+//! The leader has a window for its log, and each follower has a window for the writes that it
+//! forwards.
 
 use std::collections::VecDeque;
 use std::ops::RangeBounds;
@@ -30,21 +33,23 @@ use crate::Rules;
 use crate::disk::latency::JITTER;
 use crate::formats::forward::HighLatencyDisk;
 
-/// How long a full window delays a write, unless the request timeout is below ten times that.
+/// The target queueing delay of a full window. The delay is capped at a tenth of the request
+/// timeout.
 const QUEUE_DELAY: Duration = Duration::from_millis(500);
 
 /// The round trip of a path is the shortest that was measured within this time.
 pub const ROUND_TRIP_MEMORY: Duration = Duration::from_secs(10);
 
-/// The smallest window of a path that has shown no congestion. It lets a burst start.
+/// The minimum window size while the path shows no congestion. It lets a burst of writes start
+/// before the bandwidth is known.
 const INITIAL_BYTES: Threshold = Threshold { normal: 64 << 10, tiny: 500 };
 
-/// The smallest window. A write of this size or more is *large*.
+/// The minimum window size on a congested path. A write of this size or more is *large*.
 const WINDOW_BYTES_MIN: Threshold = Threshold { normal: 16 << 10, tiny: 100 };
 
-/// A kind of write that has the whole window for itself, so that no other kind can starve it.
+/// A class of writes. Each class may fill the whole window, so that no class can starve another.
 ///
-/// Small writes thus do not wait for a bulk load, and no put holds back a deletion or a lease
+/// Small writes thus do not wait for a bulk load, and puts do not delay a deletion or a lease
 /// renewal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Class {
@@ -71,43 +76,47 @@ impl Class {
     }
 }
 
-/// Latency estimates for the replication path, which do not come from its acknowledgements.
+/// Latency estimates for the replication path. They are measured separately, because the timing of
+/// acknowledgements includes queueing delay.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct PathEstimate {
     pub round_trip: Duration,
-    /// The high-latency disks that must store the write: the leader's, and a follower's.
-    /// Acknowledgements come too late to measure these, so they measure themselves.
+    /// The high-latency disks that must store a write: the leader's disk, and a follower's disk.
+    /// Each member measures its own disk, because acknowledgements come too late for that.
     pub high_latency_disks: [Option<HighLatencyDisk>; 2],
 }
 
 /// The batches that this member has appended or forwarded, and that are not acknowledged yet.
 pub struct Window {
-    /// Bounds the memory of each class.
+    /// The maximum window size, which bounds the memory that each class uses.
     bytes_max: usize,
     queue_delay: Duration,
     path: PathEstimate,
     /// The time that a write should take while the window is full.
     target_latency: Duration,
-    /// Whether the window holds back a write.
+    /// Whether a write is waiting because the window is full.
     is_limited: bool,
-    /// The time that the last finished batch has taken.
+    /// The latency of the last finished batch, from sending to finishing.
     latency: Duration,
-    /// The time that a batch has taken in each of the last two *rounds*. A round ends when a batch
-    /// finishes that was sent after the previous round, so all batches of a stall are in one round.
+    /// The batch latency in each of the last two *rounds*, newest first.
+    ///
+    /// A round ends when a batch finishes that was sent after the previous round ended. All batches
+    /// that one stall delays thus count as a single round.
     round_times: [Duration; 2],
     round_began_at: Instant,
     /// When the path last had a standing queue.
     queued_at: Option<Instant>,
-    /// In the order of sending.
+    /// The batches in flight, in the order in which they were sent.
     batches: VecDeque<SentBatch>,
     in_flight_bytes: [usize; Class::ALL.len()],
-    /// The total that has arrived, and when it last grew.
+    /// The total bytes that have arrived, and the time of the last arrival.
     delivered: Progress,
-    /// The total of the last *burst*, the batches that were sent together, and when it began.
+    /// The size and the start time of the last *burst*: a group of batches that were sent together.
     burst: Progress,
     bytes_per_second: f64,
     measured_at: Instant,
-    /// Whether the last finished batch was late, or has held back other writes.
+    /// Whether the path is congested: the last batch finished late or while writes were waiting, or
+    /// the leader has rejected a batch as busy.
     is_congested: bool,
 }
 
@@ -130,8 +139,8 @@ struct Progress {
 }
 
 impl Window {
-    /// Returns the window for a path about which nothing is known. All classes together stay within
-    /// `memory_bytes`, plus one write each.
+    /// Creates the window for a path that has not been measured yet. All classes together stay
+    /// within `memory_bytes`, plus one write per class.
     pub fn new(memory_bytes: usize, request_timeout: Duration) -> Self {
         let start = Progress { bytes: 0, at: Instant::now() };
         let queue_delay = QUEUE_DELAY.min(request_timeout / 10);
@@ -159,7 +168,9 @@ impl Window {
         if path == self.path {
             return;
         }
-        // The arrivals at a high-latency disk have measured only the link.
+        // While a disk has high latency, `bytes_per_second` is measured from arrivals, and so
+        // describes only the link. When the disk recovers, cap the estimate at the last known disk
+        // bandwidth, because the disk may be slower than the link.
         let mut disks = self.path.high_latency_disks.iter().zip(path.high_latency_disks);
         if disks.any(|(old, new)| old.is_some() && new.is_none()) {
             self.bytes_per_second = self.bandwidth();
@@ -197,23 +208,25 @@ impl Window {
 
     /// Returns the longest time that the next batch is expected to take.
     ///
-    /// The last batch counts with at most three times the previous round. One late round may have
-    /// been a stall, which says nothing about the next batch.
+    /// The estimate is 1.5 times the latency of the last batch. That latency is first capped at
+    /// three times the latency of the previous round, because a single slow round may have been a
+    /// stall, which says nothing about the next batch.
     pub fn commit_time_max(&self) -> Duration {
         self.latency.min(3 * self.round_times[1]) * 3 / 2
     }
 
-    /// Returns whether two rounds in a row have waited for at least half of the intended queue delay.
+    /// Returns whether the path has a *standing queue*: in two consecutive rounds, a batch was
+    /// queued for more than half of the target queueing delay.
     pub fn has_standing_queue(&self) -> bool {
         self.latency.min(self.round_times[1]) > self.path_latency() + self.queue_delay / 2
     }
 
-    /// Returns the time that a write may take without any queue.
+    /// Returns the expected latency of a write without queueing delay.
     fn path_latency(&self) -> Duration {
         self.target_latency - self.queue_delay
     }
 
-    /// Returns the bytes per second of the narrowest part of the path.
+    /// Returns the bottleneck bandwidth of the path, in bytes per second.
     pub fn bandwidth(&self) -> f64 {
         let disks = self.path.high_latency_disks.iter().flatten().map(|disk| disk.bytes_per_second as f64);
         disks.fold(self.bytes_per_second, f64::min)
@@ -223,7 +236,7 @@ impl Window {
         self.batches.is_empty()
     }
 
-    /// Forgets the measurements after a pause, in which the path may have changed.
+    /// Discards the measurements after an idle period, because the path may have changed meanwhile.
     pub fn tick(&mut self) {
         if self.is_empty() && self.delivered.at.elapsed() > self.target_latency {
             self.round_times = [self.path_latency(); 2];
@@ -247,20 +260,24 @@ impl Window {
         self.batches.push_back(SentBatch { number, class, bytes, sent_at: now, delivered, burst, has_arrived: false });
     }
 
-    /// Records that batches have crossed the link. Each gives two lower bounds on its bandwidth.
+    /// Records that batches have crossed the link, and updates the bandwidth estimate.
+    ///
+    /// Each batch gives two lower bounds on the link's bandwidth: the delivery rate since the batch
+    /// was sent, and the rate of its burst.
     pub fn on_arrived(&mut self, numbers: impl RangeBounds<u64>) {
         let is_new = |batch: &SentBatch| !batch.has_arrived && numbers.contains(&batch.number);
         let Some(first) = self.batches.iter().position(is_new) else { return };
         let now = Instant::now();
-        // The round trip of a recently busy link includes the router's queue. If that has drained,
-        // subtracting it would leave almost no time for a burst.
+        // On a recently busy link, the measured round trip includes the router's queue. If that
+        // queue has since drained, subtracting the round trip leaves almost no transfer time, which
+        // overstates the bandwidth. So the burst time has a higher minimum on such a link.
         let was_busy = self.queued_at.is_some_and(|at| now - at < ROUND_TRIP_MEMORY);
         let burst_time_min = if was_busy { self.queue_delay / 2 } else { JITTER };
         let rate = |bytes: usize, time: Duration| bytes as f64 / time.max(JITTER).as_secs_f64();
         for batch in self.batches.range_mut(first..).filter(|batch| is_new(batch)) {
             batch.has_arrived = true;
             self.delivered = Progress { bytes: self.delivered.bytes + batch.bytes, at: now };
-            // The first is exact on a busy link, and the second on an idle one.
+            // The delivery rate is accurate on a busy link, and the burst rate on an idle link.
             let delivery_rate = rate(self.delivered.bytes - batch.delivered.bytes, now - batch.delivered.at);
             let burst_time = (now - batch.burst.at).saturating_sub(self.path.round_trip).max(burst_time_min);
             let bytes_per_second = delivery_rate.max(rate(batch.burst.bytes, burst_time));
@@ -294,7 +311,7 @@ impl Window {
         self.is_congested = true;
     }
 
-    /// Removes batches without learning from them.
+    /// Removes batches without updating the latency or the bandwidth estimate.
     pub fn forget(&mut self, numbers: impl RangeBounds<u64>) {
         self.batches.retain(|batch| {
             let is_removed = numbers.contains(&batch.number);

@@ -69,7 +69,7 @@ impl SlowFollower {
         (0..60).for_each(|_| self.write(value.clone()));
     }
 
-    /// Loses what waits for the link, and returns the ticks until the next append.
+    /// Drops the messages that wait for the link, and returns the ticks until the next append.
     fn ticks_until_append(&mut self) -> Option<u32> {
         self.link.clear();
         (1..100).find(|_| {

@@ -1,5 +1,5 @@
-//! Tests of the messages that the core saves: heartbeats for a read, and responses to commit
-//! notifications.
+//! Tests of the messages that the core avoids sending: heartbeats for a read, and responses to
+//! commit notifications.
 
 use MessageType::*;
 
@@ -40,7 +40,7 @@ fn follower_read_needs_heartbeats_without_quorum() {
     }
 }
 
-/// Its commit index may be older than that of the previous leader.
+/// A new leader's commit index may be older than that of the previous leader.
 #[test]
 fn new_leader_serves_no_read_before_first_commit() {
     let mut core = new_core(&[1, 2, 3], &[]);
@@ -72,7 +72,8 @@ fn new_leader_holds_last_request_of_each_follower() {
     assert_eq!(answered, [(2, Some(request(3))), (3, Some(request(2)))]);
 }
 
-/// With five voters, a request needs heartbeats. Its sender does not learn that they were lost.
+/// With five voters, a read-index request needs a round of heartbeats. The requesting follower does
+/// not learn that the heartbeats were lost.
 #[test]
 fn next_tick_repeats_lost_heartbeats_of_a_read() {
     let mut core = new_core(&[1, 2, 3, 4, 5], &[]);
@@ -120,8 +121,8 @@ fn promotion(id: u64) -> ConfChangeV2 {
     ConfChangeV2 { changes: vec![single].into(), ..ConfChangeV2::default() }
 }
 
-/// Otherwise, a majority of the five new voters could depose this leader, while it still counts as
-/// a quorum with one follower.
+/// If the second change did not wait, a majority of the five new voters could depose this leader,
+/// while the leader still counts itself and one follower as a quorum.
 #[test]
 fn change_waits_until_previous_one_is_applied() {
     let mut core = new_core(&[1, 2, 3], &[4, 5]);
@@ -141,7 +142,8 @@ fn change_waits_until_previous_one_is_applied() {
     core.propose_change(promotion(5)).unwrap();
 }
 
-/// Otherwise, this member could win with voters that no longer overlap with the leader's quorum.
+/// If this member campaigned with the old configuration, it could win with voters that no longer
+/// overlap with the leader's quorum.
 #[test]
 fn campaign_waits_until_change_is_applied() {
     let mut core = new_core(&[1, 2, 3], &[4]);

@@ -1,4 +1,5 @@
-//! Shows what it costs that raft-rs 0.7.0 lacks later fixes. `docs/design/node/raft-rs.md` lists them.
+//! Shows the effects of the upstream fixes that raft-rs 0.7.0 lacks. `docs/design/node/raft-rs.md`
+//! lists these fixes.
 
 use MessageType::*;
 

@@ -1,8 +1,8 @@
-//! The peer URLs that differ from those in the log, because a member has moved.
+//! Tracks the peer URLs that differ from the URLs in the log, because a member has moved.
 //!
-//! Recording a new URL in the log takes a quorum, which may itself need the new URL. Until the log
-//! has the URL, `Members` looks it up here. A `listed` argument holds the members according to the
-//! log.
+//! Recording a new URL in the log requires a quorum, and the members may need the new URL to form
+//! that quorum. Until the log has the URL, `Members` looks it up here. In the methods below,
+//! `listed` holds the members according to the log.
 
 use std::collections::BTreeMap;
 
@@ -46,7 +46,7 @@ impl AddressBook {
         self.located.get(&peer) != before.as_ref()
     }
 
-    /// Forgets the addresses that the log has caught up with.
+    /// Forgets the addresses that the log now lists.
     pub fn on_members_changed(&mut self, own_id: MemberId, listed: &BTreeMap<MemberId, Member>) {
         if listed.get(&own_id).is_some_and(|own| own.urls == self.advertised) {
             self.is_moving = false;

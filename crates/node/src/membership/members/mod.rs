@@ -1,12 +1,13 @@
 //! Tracks the cluster members and their data directories.
 //!
-//! Each data directory has a random directory ID, and only the first one seen for a member is ever
-//! accepted. The ID of a removed member is never reused.
+//! Each data directory has a random directory ID. A node accepts only the first directory ID that
+//! it sees for a member. The member ID of a removed member is never reused.
 //!
-//! A *process* is one start of a member: its directory ID, its boot number, and its *profile* with
-//! its name, its settings and the newest *command format* that it can apply. The node learns of a
-//! process twice: at once from the peer's handshake, and later from the log, where the leader
-//! records it. Snapshots hold only what came from the log, because all members must agree on them.
+//! A *process* is one start of a member. It consists of the directory ID, the boot number, and the
+//! *profile*: the member's name, its settings, and the newest *command format* that it can apply.
+//! The node learns of a process twice: first from the peer's handshake, and later from the log,
+//! where the leader records the process. Snapshots hold only the processes from the log, because
+//! all members must agree on a snapshot's contents.
 //!
 //! A *removed* member has left the cluster for any reason. It is also *replaced* if an empty data
 //! directory at its address has taken its place. Its machine may then rejoin under a new ID.
@@ -58,7 +59,8 @@ pub struct Members {
     /// The members from before a restore or a recovery. An entry is dropped when the member that
     /// now uses its URLs moves or is removed.
     pub former_members: Vec<Member>,
-    /// Each member's process, from a handshake or else from the log. The first directory ID wins.
+    /// Each member's process, from a handshake or else from the log. A member keeps the first
+    /// directory ID that was recorded for it.
     processes: BTreeMap<MemberId, Process>,
     /// Each member's process according to the replicated log.
     logged: BTreeMap<MemberId, Process>,
@@ -80,11 +82,12 @@ pub struct Members {
 /// The result of checking a peer's directory ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DirectoryCheck {
-    /// It matches the recorded one.
+    /// The directory ID matches the recorded ID.
     Known,
-    /// None was recorded. This one must be persisted before the peer's messages are accepted.
+    /// No directory ID was recorded. The new ID must be persisted before the peer's messages are
+    /// accepted.
     New,
-    /// It differs from the recorded one.
+    /// The directory ID differs from the recorded ID.
     Other,
     /// The member was removed.
     Removed,
@@ -161,8 +164,8 @@ impl Members {
         self.cluster_id
     }
 
-    /// Records a cluster ID and the initial command format from the log. Only the first ID takes
-    /// effect. Returns whether this was the first.
+    /// Records a cluster ID and the initial command format from the log. Only the first cluster ID
+    /// takes effect. Returns whether `cluster_id` was the first.
     pub fn learn_cluster_id(&mut self, cluster_id: ClusterId, command_format: u32) -> bool {
         // A joining member knows the cluster ID before it receives the log.
         if self.command_format == 0 {
@@ -201,7 +204,7 @@ impl Members {
         self.logged.iter().find(|(_, process)| process.directory_id == directory_id).map(|(id, _)| *id)
     }
 
-    /// Whether the data directory of this member is known.
+    /// Whether the data directory of member `id` is known, which shows that the member has started.
     pub fn has_started(&self, id: MemberId) -> bool {
         self.processes.contains_key(&id)
     }
@@ -244,17 +247,19 @@ impl Members {
         Some(Member { id: self.id, urls: urls.to_vec() })
     }
 
-    /// Whether messages show peer URLs with `https://`, as this member's own URLs have it.
+    /// Whether this member's own peer URLs use `https://`. If so, messages to the operator show all
+    /// peer URLs with that scheme.
     pub fn is_https(&self) -> bool {
         self.address_book.advertised.iter().any(PeerUrl::is_https)
     }
 
-    /// Whether this learner waits until an operator promotes it.
+    /// Whether member `id` is a learner that waits for an operator to promote it.
     pub fn awaits_operator(&self, id: MemberId) -> bool {
         self.learner_reasons.get(&id) == Some(&LearnerReason::AwaitsOperator)
     }
 
-    /// Whether this member votes, or replaces one that did. Only such members' settings count.
+    /// Whether member `id` is a voter, or a learner that replaces a voter. Only the settings of
+    /// these members affect the cluster.
     fn counts_as_voter(&self, id: MemberId) -> bool {
         self.voters.contains(&id) || self.learner_reasons.get(&id) == Some(&LearnerReason::ReplacesVoter)
     }
@@ -328,8 +333,8 @@ impl Members {
 
     /// Returns the directory IDs that must be persisted now, by member ID.
     ///
-    /// The directory ID of a peer that may belong to an older cluster stays in memory. On disk, it
-    /// would permanently lock out the new member with the same member ID.
+    /// The directory ID of a peer that may belong to an older cluster stays in memory only. If it
+    /// were persisted, it would permanently lock out the new member with the same member ID.
     pub fn take_directory_ids_to_write(&mut self) -> BTreeMap<MemberId, u64> {
         let mut unwritten = mem::take(&mut self.unwritten_directory_ids);
         let due = unwritten.extract_if(.., |peer, _| !self.may_be_of_older_cluster(*peer)).collect();
@@ -398,7 +403,8 @@ impl Members {
         None
     }
 
-    /// Whether the log has no process of member `id`, or an earlier process with another profile.
+    /// Whether the log has no process for member `id`, or only an earlier process with a different
+    /// profile.
     fn log_lacks(&self, id: MemberId, process: &Process) -> bool {
         match self.logged.get(&id) {
             Some(logged) => process.supersedes(logged) && process.profile != logged.profile,
@@ -426,9 +432,9 @@ impl Members {
 
     /// Returns the profile of a member's latest known start.
     ///
-    /// A handshake counts before it is in the log. Otherwise a new cluster would list its members
-    /// without client URLs for a moment, and a cluster that restarts with a longer retention would
-    /// apply the old one.
+    /// A profile from a handshake takes effect before the log records it. Otherwise a new cluster
+    /// would briefly list its members without client URLs, and a cluster that restarts with a
+    /// longer retention would apply the old retention.
     fn latest_profile(&self, id: MemberId) -> Option<&Profile> {
         let latest = match (self.processes.get(&id), self.logged.get(&id)) {
             (Some(announced), Some(logged)) if id == self.id || announced.supersedes(logged) => announced,
@@ -520,7 +526,7 @@ impl Members {
     }
 
     /// Forgets all replaced members at the URLs of member `id`, which an operator is removing.
-    /// Otherwise its machine could rejoin with the data directory of one of them.
+    /// Otherwise the removed machine could rejoin with the data directory of one of those members.
     fn forbid_rejoin(&mut self, id: MemberId) {
         let Some(removed) = self.get(id).or(self.replaced(id)).cloned() else { return };
         self.replaced.retain(|replaced| !replaced.member.is_at(&removed.urls));

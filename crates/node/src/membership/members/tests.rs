@@ -307,7 +307,7 @@ fn log_tracks_member_profiles() {
     assert_eq!(two.profile(MemberId(2)).name, "d", "another data directory");
 }
 
-/// A member that is down counts, too.
+/// The new format also waits for a member that is down.
 #[test]
 fn new_format_is_used_once_all_members_know_it() {
     let mut three = members(1, 3, false);

@@ -12,7 +12,7 @@ use std::mem;
 use raft::eraftpb::Message;
 use raftkv_cluster::{MemberId, quorum};
 
-/// What the handshakes with the peers have shown.
+/// Records which peers have accepted or rejected this member's handshake.
 #[derive(Debug, Default)]
 pub struct VoteGuard {
     id: MemberId,
@@ -51,7 +51,8 @@ impl VoteGuard {
         self.fresh
     }
 
-    /// Records that `peer` rejected this member's directory ID. Returns false if it already had.
+    /// Records that `peer` rejected this member's directory ID. Returns false if that rejection was
+    /// already recorded.
     pub fn rejected(&mut self, peer: MemberId) -> bool {
         self.held_votes.remove(&peer);
         self.rejected_by.insert(peer)
@@ -63,8 +64,9 @@ impl VoteGuard {
     /// members that know an older directory may be down.
     ///
     /// If a peer knows an older directory, either this member was wiped or the peer is left over
-    /// from an older cluster. The node then waits until it is restarted or the others have
-    /// bootstrapped the cluster. The peer going down proves nothing, because it may come back.
+    /// from an older cluster. The node then does not vote until it is restarted or the other
+    /// members have bootstrapped the cluster. It keeps waiting even if that peer goes down, because
+    /// the peer may come back.
     pub fn may_vote(&self, voters: &BTreeSet<MemberId>, is_bootstrapped: bool) -> bool {
         if !self.fresh {
             return true;

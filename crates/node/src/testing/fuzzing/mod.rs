@@ -163,11 +163,11 @@ impl TestNode {
                 let single = proposals.iter().map(|(request, command)| Payload::one(*request, command.clone()));
                 let entries =
                     if choice < 204 { single.collect() } else { Payload::pack(Default::default(), &proposals) };
-                // The core may reject it.
+                // The core may reject the proposal.
                 self.core.propose(entries).ok();
             }
             208..=215 => {
-                // The core may reject it.
+                // The core may reject the change.
                 self.core.propose_change(any_change(u)?).ok();
             }
             216..=219 => {
@@ -180,7 +180,7 @@ impl TestNode {
             224..=227 => self.core.report_unreachable(MemberId(peer)),
             228..=231 => self.core.report_snapshot(MemberId(peer), choice & 0x80 != 0),
             232..=235 => {
-                // The core may reject it.
+                // The core may reject the notice.
                 self.core.propose_notice(&Notice::DiskCheck).ok();
             }
             236..=243 => self.take_snapshot(),

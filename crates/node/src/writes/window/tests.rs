@@ -1,4 +1,5 @@
-//! The window on links and disks of known speed. `tests/simulation` has whole clusters on them.
+//! Tests the window on links and disks of known speed. `tests/simulation` runs whole clusters on
+//! such links and disks.
 
 use super::*;
 
@@ -74,7 +75,7 @@ async fn first_write_proves_a_fast_distant_link() {
     assert_eq!(room_kb(&window), 4400);
 }
 
-/// Two writes of 100 kB prove twice the bandwidth, but only if they leave together.
+/// Two writes of 100 kB imply twice the bandwidth, but only if they are sent together.
 #[tokio::test(start_paused = true)]
 async fn writes_within_25_ms_count_as_one_burst() {
     for (pause_millis, expected_kb) in [(24, 8800), (25, 4400)] {
@@ -88,8 +89,8 @@ async fn writes_within_25_ms_count_as_one_burst() {
     }
 }
 
-/// The link carries 300 kB/s, and its router's queue has passed for a round trip of 100 ms. After a
-/// hiccup, that queue is empty, and a write crosses the link in the same time.
+/// The link carries 300 kB/s, and the delay in its router's queue was measured as a round trip of
+/// 100 ms. After a short stall, the queue is empty, and a whole write crosses the link in 100 ms.
 #[tokio::test(start_paused = true)]
 async fn drained_queue_does_not_pass_for_bandwidth() {
     let mut window = new_window();
