@@ -5,7 +5,6 @@ clusters."""
 import itertools
 import json
 import os
-import random
 import re
 import shutil
 import signal
@@ -59,8 +58,6 @@ PEAK_SECONDS = 15
 # The requests per second of `light`, and the keys that they use.
 LIGHT_RATE = 100
 LIGHT_KEYS = 1000
-CAPACITY_GIB = (1, 2)
-CAPACITY_VALUE_BYTES = 4096
 
 # Title, key and unit of each metric.
 LATENCIES = [
@@ -92,9 +89,9 @@ LONE_LOADS = {"get", "count", "page", "old-page", "update"}
 class Bench:
     """The programs and settings that all measurements share, and the running clusters."""
 
-    def __init__(self, programs, pairs, seconds, trials, many_keys, requests, faults, jobs, store_mb):
+    def __init__(self, programs, pairs, seconds, trials, many_keys, faults, jobs, store_mb):
         self.programs, self.pairs, self.seconds = programs, pairs, seconds
-        self.trials, self.many_keys, self.requests = trials, many_keys, requests
+        self.trials, self.many_keys = trials, many_keys
         self.faults, self.jobs, self.store_mb = faults, jobs, store_mb
         # For the measurements whose runs take much longer than `seconds`.
         self.long_pairs = (pairs + 1) // 2
@@ -817,52 +814,6 @@ def catch_up_after_outages(bench):
     return text, results
 
 
-def snapshot(bench):
-    """Latency of writes to a large state, in intervals with and without a snapshot."""
-    results = {}
-    for pair in range(bench.pairs):
-        for system in bench.systems:
-            print(f"pair {pair + 1}: {system.name}, snapshots of {bench.many_keys:,} keys", flush=True)
-            cluster = bench.start(system, 3)
-            bench.generator.fill(cluster, bench.many_keys, SMALL_VALUE_BYTES)
-            cluster.compact()
-            without, during = intervals(bench, cluster)
-            bench.stop()
-            for key, latencies in (("without", without), ("during", during)):
-                if latencies:
-                    p99 = statistics.median(p99 for p99, _ in latencies)
-                    longest = max(longest for _, longest in latencies)
-                    collect(results, system.name, {f"{key}_p99": p99, f"{key}_max": longest})
-            collect(results, system.name, {"snapshots": len(during)})
-    metrics = [
-        ("p99 without a snapshot", "without_p99", "ms"),
-        ("p99 during a snapshot", "during_p99", "ms"),
-        ("longest write without a snapshot", "without_max", "ms"),
-        ("longest write during a snapshot", "during_max", "ms"),
-        ("intervals with a snapshot, of 12", "snapshots", ""),
-    ]
-    text = f"\nThree members, {bench.many_keys:,} keys, 64 clients, 12 intervals of 5 s:\n\n"
-    return text + pages.compare(metrics, results), results
-
-
-def intervals(bench, cluster):
-    """Returns p99 and maximum latency in milliseconds of the intervals without and with a
-    snapshot."""
-    without, during = [], []
-    flags = ["--keys", str(bench.many_keys), "--value-bytes", str(SMALL_VALUE_BYTES)]
-    flags += ["--warm-up", "0s", "--duration", "5s"]
-
-    def snapshots():
-        return [cluster.snapshots(node) for node in cluster.nodes]
-
-    for _ in range(12):
-        before = snapshots()
-        latency = bench.generator.run(cluster, *flags)["writes"]["latency"]
-        latencies = without if snapshots() == before else during
-        latencies.append((latency["p99_us"] / 1000, latency["max_us"] / 1000))
-    return without, during
-
-
 def growth(bench):
     """Writes to a store with 10,000 keys and to one with 10,000,000. Both clusters run during the
     whole measurement, and the load alternates between them."""
@@ -959,32 +910,6 @@ def bytes_between_members(bench):
     return text, results
 
 
-def capacity(bench):
-    """The values that a member accepts with its default quota. etcd's does not depend on the memory."""
-    systems = [system for system in bench.grpc_systems if system is not Etcd]
-    results, metrics = {}, []
-    for gib in CAPACITY_GIB:
-        for system in systems:
-            print(f"{system.name}: {gib} GiB", flush=True)
-            collect(results, system.name, fill_memory(bench, system, gib << 30), gib)
-            bench.stop()
-        metrics += [(f"values that fit in {gib} GiB", f"{gib}-values", "MiB"), ("peak memory", f"{gib}-memory", "MiB")]
-    return f"\nOne member, values of {CAPACITY_VALUE_BYTES:,} bytes:\n\n" + pages.compare(metrics, results), results
-
-
-def fill_memory(bench, system, memory_bytes):
-    """Offers a new member as many bytes as it has memory. Returns {metric: value}."""
-    cluster = bench.create(system, 1)
-    cluster.nodes[0].command += ["--memory-bytes", str(memory_bytes)]
-    keys = str(memory_bytes // CAPACITY_VALUE_BYTES)
-    flags = ["--keys", keys, "--distribution", "sequential", "--stop-after", keys]
-    flags += ["--value-bytes", str(CAPACITY_VALUE_BYTES), "--warm-up", "0s"]
-    report = bench.generator.run(cluster.start_ready(), *flags)
-    if NO_SPACE not in report["failures"]:
-        raise Failed(f"{system.name}: the writes have ended before the store was full: {report['failures']}")
-    return {"values": report["operations"] * CAPACITY_VALUE_BYTES / 2**20, "memory": cluster.peak_bytes() / 2**20}
-
-
 def watches(bench):
     """The rate at which etcd's client opens watches. Each run has a new cluster, so that no
     system is still closing the watches of an earlier run."""
@@ -998,57 +923,6 @@ def watches(bench):
         network = f"with a round trip of {millis} ms between them" if millis else "on loopback"
         text += f"\nThree members {network}:\n\n" + pages.compare(metrics, results, f"{millis}-open-watches")
     return text, results
-
-
-def undo(bench):
-    """The cost of continuous backup, the writes that it loses with all members, and the time of a revert."""
-    writes, copies, target = {}, {}, HOME / "backups"
-    for pair in range(bench.pairs):
-        for name, flags in (("raftkv", ["--backup-to", str(target)]), ("without backups", [])):
-            print(f"pair {pair + 1}: {name}", flush=True)
-            shutil.rmtree(target, ignore_errors=True)
-            cluster = bench.create(Raftkv, 3)
-            for node in cluster.nodes:
-                node.command += flags
-            values = bench.generator.measure(cluster.start_ready(), bench.seconds)
-            collect(writes, name, values | ({"lost": seconds_lost(bench, cluster, target)} if flags else {}))
-            bench.stop()
-        source = bench.start_filled(Raftkv)
-        saved = HOME / "import.backup"
-        saved.unlink(missing_ok=True)
-        timed(bench, "raftkv", source, "backup", str(saved))
-        for program in [name for name in ("raftkv", "previous") if bench.programs.get(name)]:
-            cluster = bench.start(Raftkv, 3, f"import-{program}")
-            collect(copies, f"import by {program}", {"time": timed(bench, program, cluster, "import", str(saved))})
-            cluster.stop()
-        revision = str(source.status(source.leader())["revision"])
-        source.leader().request("/v1/kv?all=true", method="DELETE")
-        collect(copies, "raftkv", {"time": timed(bench, "raftkv", source, "revert", "--all", "--to", revision, "--yes")})
-        bench.stop()
-    metrics = [*LATENCIES[:3], COSTS[0], COSTS[4], ("writes lost with all members", "lost", "s")]
-    return ("Three members, 64 clients, with backups to a directory on the same disk:\n\n"
-            + pages.compare(metrics, writes)
-            + f"\nA revert of {KEYS:,} deleted keys, beside their import from a backup:\n\n"
-            + pages.compare([("time", "time", "s")], {"raftkv": copies.pop("raftkv"), **copies})), writes
-
-
-def seconds_lost(bench, cluster, target):
-    """Kills all nodes after a random time of writes. Returns the age of the last one in the backups."""
-    leader, until = cluster.leader(), time.time() + random.uniform(5, 10)
-    while time.time() < until:
-        written = time.time()
-        leader.request("/time", str(written).encode(), "PUT")
-    for node in cluster.nodes:
-        node.stop()
-    command = [bench.programs["raftkv"], "get", "time", "--from", str(target)]
-    return written - float(subprocess.run(command, capture_output=True, check=True).stdout)
-
-
-def timed(bench, program, cluster, *arguments):
-    """Returns the seconds that a client command takes."""
-    command, began = [bench.programs[program], *arguments, "--endpoints", url_of(cluster)], time.monotonic()
-    subprocess.run(command, capture_output=True, check=True)
-    return time.monotonic() - began
 
 
 def url_of(cluster):
@@ -1075,20 +949,6 @@ def redis_mixes(bench):
     version = re.search(r"v=(\S+)", run(bench.programs["Redis"], "--version"))[1]
     setup = f"The leader of three members, and one Redis {version} with `appendfsync always`."
     return f"\n{setup} One connection sends the requests of a row in turn:\n{text}", results
-
-
-def scripts(bench):
-    """A rate-limit script on one hot key, in raftkv and in Redis. Both stay up."""
-    clusters, results = [bench.start(redis.RaftkvRedis, 3), bench.start(redis.Redis)], {}
-    for pair in range(bench.pairs):
-        print(f"pair {pair + 1}: scripts", flush=True)
-        for cluster in clusters:
-            rate = redis.script_rate(cluster.redis_port(), f"hits-{pair}", bench.requests)
-            collect(results, cluster.name, {"rate": rate})
-    bench.stop()
-    text = f"\nThe leader of three members, and one Redis with `appendfsync always`. {redis.CLIENTS} clients run "
-    text += f"{bench.requests:,} scripts on one key. All counts are exact, and no request failed:\n\n"
-    return text + pages.compare([("scripts", "rate", "1/s")], results), results
 
 
 def wipe_and_start(cluster, node):
@@ -1127,14 +987,10 @@ OVERHEAD = {
 PUBLISHED = SPEED | OVERHEAD | MAINTENANCE | {"slow-faults": under_slow_faults, "catch-up": catch_up_after_outages}
 # These only print their results.
 ON_REQUEST = {
-    "capacity": capacity,
     "growth": growth,
     "light": light,
     "overload": overload,
     "peer-bytes": bytes_between_members,
     "saturation": under_saturation,
-    "scripts": scripts,
-    "snapshot": snapshot,
-    "undo": undo,
 }
 MEASUREMENTS = PUBLISHED | ON_REQUEST

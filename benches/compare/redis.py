@@ -1,26 +1,16 @@
-"""raftkv and Redis under the same loads: mixed requests on one connection, and a rate-limit script
-on one hot key."""
+"""raftkv and Redis under the same load: mixed requests on one connection."""
 
-import csv
 import shutil
 import socket
 
 from support.members import Failed, free_port_block
 
-from .servers import Cluster, Node, Raftkv, run
+from .servers import Cluster, Node, Raftkv
 
 # The requests that a connection sends in turn. clients/redis.go defines them.
 MIXES = ["SET", "SET GET", "MULTI", "SET GET MULTI", "EVALSHA", "SET GET EVALSHA"]
 # The time that is added to each sync.
 SYNC_MILLIS = (0, 4)
-# A fixed window: the first request starts it, and each request learns the count and the time left.
-SCRIPT = """
-local count = redis.call('INCR', KEYS[1])
-if count == 1 then redis.call('PEXPIRE', KEYS[1], ARGV[1]) end
-return {count, redis.call('PTTL', KEYS[1])}
-"""
-WINDOW_MILLIS = 3_600_000
-CLIENTS = 50
 # The distance from a member's client port to its Redis port.
 REDIS_PORT_OFFSET = 20
 
@@ -68,14 +58,3 @@ class Redis(Cluster):
 
 def title(mix):
     return " + ".join(f"`{kind}`" for kind in mix.split())
-
-
-def script_rate(port, key, requests):
-    """Returns the scripts per second. redis-benchmark fails at the first error reply."""
-    sha1 = run("redis-cli", "-p", port, "SCRIPT", "LOAD", SCRIPT).strip()
-    load = ["-c", CLIENTS, "-n", requests, "EVALSHA", sha1, 1, key, WINDOW_MILLIS]
-    table = run("redis-benchmark", "-p", port, "--csv", *load)
-    count = run("redis-cli", "-p", port, "GET", key).strip()
-    if count != str(requests):
-        raise Failed(f"port {port} counted {count!r} of {requests} requests")
-    return float(next(csv.DictReader(table.splitlines()))["rps"])

@@ -180,10 +180,6 @@ class Raftkv(Cluster):
     def term(self, node):
         return self.status(node)["term"]
 
-    def snapshots(self, node):
-        """Returns a number that changes with each snapshot."""
-        return self.status(node)["snapshot"]["index"]
-
     def syncs(self, node):
         return node.metric("raftkv_wal_fsync_seconds_count")
 
@@ -270,9 +266,6 @@ class Etcd(Cluster):
 
     def term(self, node):
         return int(self.status(node)["raftTerm"])
-
-    def snapshots(self, node):
-        return node.metric("etcd_debugging_snap_save_total_duration_seconds_count")
 
     def syncs(self, node):
         log = node.metric("etcd_disk_wal_fsync_duration_seconds_count")
