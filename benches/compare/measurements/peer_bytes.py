@@ -3,6 +3,7 @@ socket counts the traffic of the peer ports, including TCP/IP headers and acknow
 
 import base64
 import contextlib
+import itertools
 import json
 import os
 import socket
@@ -15,8 +16,10 @@ from http.client import HTTPConnection, HTTPSConnection
 
 from support.members import HOST, Failed
 
-from .secure import PREFIX
-from .servers import PEER_PORT_OFFSET
+from .. import pages
+from ..bench import collect
+from ..secure import PREFIX, SecureEtcd, SecureRaftkv
+from ..servers import PEER_PORT_OFFSET, Etcd
 
 VALUE_BYTES = 100
 # Requests per second. At the light rate, each request has its own messages.
@@ -99,6 +102,22 @@ class Client:
         if response.status != 200:
             raise Failed(f"{self.node.name}: {path}: {body.decode().strip()}")
         return json.loads(body)
+
+
+def bytes_between_members(bench):
+    """The IP bytes that three members exchange, when idle and per request, without and with TLS."""
+    secure_systems = [SecureRaftkv, *([SecureEtcd] if Etcd in bench.systems else [])]
+    setups = {"without TLS": bench.systems, "with TLS and authentication": secure_systems}
+    results = {setup: {} for setup in setups}
+    for pair, (setup, systems) in itertools.product(range(bench.long_pairs), setups.items()):
+        for system in systems:
+            print(f"pair {pair + 1}: {system.name}, {setup}", flush=True)
+            collect(results[setup], system.name, measure(bench.start(system, 3), bench.seconds))
+            bench.stop()
+    text = f"\nThree members; runs of each system: {bench.long_pairs}. A request excludes the idle traffic.\n"
+    for setup in setups:
+        text += f"\nIP bytes on all links, {setup}:\n\n" + pages.compare(METRICS, results[setup])
+    return text, results
 
 
 def measure(cluster, seconds):

@@ -1,18 +1,21 @@
 """The rows of `slow-faults`. Each run starts a cluster, and makes some of its members slow under a
 light load. clients/faults.go and clients/links.go delay the syncs and the traffic."""
 
+import itertools
 import json
 import signal
 import statistics
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
-from support.members import Failed
+from support.members import CONNECTION_ERRORS, Failed
 
-from . import pages
-from .go import build_go, warm_up
-from .servers import HOME
+from .. import pages
+from ..bench import collect
+from ..go import build_go, warm_up
+from ..servers import HOME
 
 # Most faults outlast the locks' TTL of 10 s. The load then continues while the cluster recovers.
 FAULT_SECONDS = 15
@@ -93,6 +96,42 @@ COLUMNS = {
 
 # Two clusters that start at the same time would pick the same free ports.
 starting = threading.Lock()
+
+
+def under_slow_faults(bench):
+    """Failed requests, latency and lost locks of a light load, while disks, links or CPUs are slow."""
+    return under_faults(bench, ROWS, describe)
+
+
+def under_faults(bench, rows, describe):
+    """Runs the rows that `--fault` selects, or all of them."""
+    faults = [name for name in rows if not bench.faults or name in bench.faults]
+    if not faults:
+        raise Failed(f"--fault names none of its rows: use {', '.join(rows)}")
+    build_go("clients")
+    runs = list(itertools.product(range(bench.long_pairs), faults, bench.systems))
+
+    def attempt(pair, fault, system):
+        try:
+            values = measure(bench, system, rows[fault], f"{system.name}-{fault}-{pair + 1}")
+        except (Failed, *CONNECTION_ERRORS) as error:  # The other rows are still worth their time.
+            return error
+        print(f"pair {pair + 1}: {system.name}, {fault}", flush=True)
+        return values
+
+    with ThreadPoolExecutor(bench.jobs) as pool:
+        outcomes = list(pool.map(attempt, *zip(*runs)))
+    results, errors = {system.name: {} for system in bench.systems}, ""
+    for (_, fault, system), outcome in zip(runs, outcomes):
+        if isinstance(outcome, Exception):
+            errors += f"\n{system.name}, {fault}: {outcome}"
+        else:
+            collect(results, system.name, outcome, fault)
+    text = f"\nThree members; runs of each system: {bench.long_pairs}; clusters at a time: {bench.jobs}. "
+    text += describe(faults, results)
+    if errors:
+        raise Failed(f"{text}\nThese runs have no results:{errors}")
+    return text, results
 
 
 def measure(bench, system, row, name):

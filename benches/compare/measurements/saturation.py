@@ -1,8 +1,8 @@
 """The rows of `saturation`. They run like those of `slow-faults`, but their writes fill the link or
 the disk. clients/saturation.go has the loads."""
 
-from . import pages
-from .slow_faults import ALL, LEADER, LONG_SECONDS, RATE, Row
+from .. import pages
+from .slow_faults import ALL, LEADER, LONG_SECONDS, RATE, Row, under_faults
 
 LINK_VALUE_BYTES = 2000
 DISK_VALUE_BYTES = 100_000
@@ -27,6 +27,11 @@ METRICS = {
         ("new terms", "terms", ""),
     ],
 }
+
+
+def under_saturation(bench):
+    """What still succeeds, and how fast, while writes fill a link or a disk."""
+    return under_faults(bench, ROWS, describe)
 
 
 def row(title, fault, positions, load, value_bytes):

@@ -2,11 +2,14 @@
 returns under a light load."""
 
 import contextlib
+import itertools
 import threading
 import time
 from pathlib import Path
 
-from .go import warm_up
+from .. import pages
+from ..bench import collect
+from ..go import build_go, warm_up
 
 STORE_MB = 300
 VALUE_BYTES = 3000
@@ -30,6 +33,26 @@ METRICS = [
     ("peak disk use of the leader", "leader_disk", "MB"),
     ("peak disk use of the follower", "follower_disk", "MB"),
 ]
+
+
+def catch_up_after_outages(bench):
+    """Bytes and time that a follower needs after an outage, and what that costs the cluster."""
+    build_go("clients")
+    keys = bench.store_mb * 1_000_000 // VALUE_BYTES
+    results = {}
+    for pair, system in itertools.product(range(bench.long_pairs), bench.grpc_systems):
+        cluster = bench.start(system, 3)
+        bench.generator.fill(cluster, keys, VALUE_BYTES)
+        for percent in MISSED_PERCENT:
+            print(f"pair {pair + 1}: {system.name}, a follower misses {percent} %", flush=True)
+            collect(results, system.name, measure(bench.generator, cluster, keys * percent // 100), percent)
+        bench.stop()
+    text = f"\nThree members, {keys:,} keys with values of {VALUE_BYTES:,} bytes; "
+    text += f"runs of each system: {bench.long_pairs}.\n"
+    for percent in MISSED_PERCENT:
+        text += f"\nThe follower misses {percent} % of the store, or {bench.store_mb * percent / 100:g} MB:\n\n"
+        text += pages.compare(METRICS, results, percent)
+    return text, results
 
 
 def measure(generator, cluster, missed_keys):

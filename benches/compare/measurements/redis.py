@@ -1,11 +1,16 @@
 """raftkv and Redis under the same load: mixed requests on one connection."""
 
+import itertools
+import re
 import shutil
 import socket
 
 from support.members import Failed, free_port_block
 
-from .servers import Cluster, Node, Raftkv
+from .. import pages
+from ..bench import collect
+from ..go import run_go
+from ..servers import Cluster, Node, Raftkv, run
 
 # The requests that a connection sends in turn. clients/redis.go defines them.
 MIXES = ["SET", "SET GET", "MULTI", "SET GET MULTI", "EVALSHA", "SET GET EVALSHA"]
@@ -54,6 +59,28 @@ class Redis(Cluster):
 
     def redis_port(self):
         return self.nodes[0].port
+
+
+def redis_mixes(bench):
+    """Mixed requests on one shared connection, in raftkv and in Redis."""
+    text, results = "", {}
+    for sync_millis in SYNC_MILLIS:
+        clusters = []
+        for arguments in ((RaftkvRedis, 3), (Redis,)):
+            cluster = bench.create(*arguments)
+            if sync_millis:
+                cluster.slow_down(sync_millis)
+            clusters.append(cluster.start_ready())
+        for _, mix, cluster in itertools.product(range(bench.pairs), MIXES, clusters):
+            address = f"127.0.0.1:{cluster.redis_port()}"
+            values = run_go("clients", f"-duration={bench.seconds / 2}s", "redis", address, *mix.split())
+            collect(results, cluster.name, {mix: values["rate"]}, sync_millis)
+        bench.stop()
+        text += f"\nThe same with {sync_millis} ms more for each sync:\n" if sync_millis else ""
+        text += "\n" + pages.compare([(title(mix), mix, "1/s") for mix in MIXES], results, sync_millis)
+    version = re.search(r"v=(\S+)", run(bench.programs["Redis"], "--version"))[1]
+    setup = f"The leader of three members, and one Redis {version} with `appendfsync always`."
+    return f"\n{setup} One connection sends the requests of a row in turn:\n{text}", results
 
 
 def title(mix):

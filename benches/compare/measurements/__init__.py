@@ -1,0 +1,61 @@
+"""Lists the measurements of `scripts/bench`, grouped by the summary that needs them.
+
+A measurement is a function that takes a `Bench`, and alternates between the systems (A B A B …). It
+returns its markdown, and its numbers as {system: {key: [value]}}. The caller stops the remaining
+clusters."""
+
+from . import (
+    availability,
+    catch_up,
+    disk,
+    kubernetes,
+    large_store,
+    overhead,
+    peer_bytes,
+    reads_and_writes,
+    redis,
+    saturation,
+    slow_faults,
+)
+
+SPEED = {
+    "writes": reads_and_writes.writes,
+    "latency": reads_and_writes.latency,
+    "reads": reads_and_writes.reads,
+    "api": reads_and_writes.api,
+    "secure": reads_and_writes.secure,
+    "large-values": reads_and_writes.large_values,
+    "lone": reads_and_writes.lone,
+    "objects": kubernetes.objects,
+    "lists": kubernetes.lists,
+    "watches": kubernetes.watches,
+    "distance": kubernetes.distance,
+    "kubernetes": kubernetes.kubernetes,
+    "redis": redis.redis_mixes,
+    "memory": large_store.memory,
+    "failover": availability.failover,
+    "start": availability.start,
+}
+MAINTENANCE = {
+    "space": disk.space,
+    "rejoin": availability.rejoin,
+    "wear": disk.wear,
+    "renewals": disk.renewals,
+}
+OVERHEAD = {
+    "floors": overhead.floors,
+    "peak-memory": large_store.peak_memory,
+}
+PUBLISHED = SPEED | OVERHEAD | MAINTENANCE | {
+    "slow-faults": slow_faults.under_slow_faults,
+    "catch-up": catch_up.catch_up_after_outages,
+}
+# These only print their results.
+ON_REQUEST = {
+    "growth": large_store.growth,
+    "light": overhead.light,
+    "overload": availability.overload,
+    "peer-bytes": peer_bytes.bytes_between_members,
+    "saturation": saturation.under_saturation,
+}
+MEASUREMENTS = PUBLISHED | ON_REQUEST
