@@ -1,8 +1,8 @@
-//! A type for each monotonic clock, so that a mix-up does not compile. `docs/design/store/time.md`
-//! has their rules.
+//! A separate type for each monotonic clock, so that mixing up two clocks is a compile error.
+//! `docs/design/store/time.md` describes the rules of each clock.
 //!
-//! The clocks agree until the first outage, and each skips a different part of it. Only these
-//! functions convert between them:
+//! The clocks agree until the first outage. They then drift apart, because each clock skips a
+//! different part of an outage. Only these functions convert between them:
 //!
 //! ```text
 //! cluster ──▶ store     State::time_at, State::time_back_at, State::clock_back_at
@@ -16,7 +16,8 @@ use serde::{Deserialize, Serialize};
 /// While a deadline or a lease exists, the leader writes an entry at least this often.
 pub(crate) const ENTRY_INTERVAL_MILLIS_MAX: u64 = 5000;
 
-/// A clock entry follows the previous one by at least this much, so close deadlines share an fsync.
+/// The minimum interval between two clock entries. Deadlines that are close together thus share an
+/// fsync.
 pub(crate) const ENTRY_INTERVAL_MILLIS_MIN: u64 = 3;
 
 /// While leases exist, the store's clock advances by at most this much between two entries. A
@@ -50,17 +51,17 @@ macro_rules! instant {
 }
 
 instant! {
-    /// A reading of the cluster's clock, with which the leader stamps each entry.
+    /// A reading of the cluster's clock. The leader stamps each entry with this clock.
     ClusterInstant
 }
 
 instant! {
-    /// A reading of the store's clock, to which all deadlines in the state refer.
+    /// A reading of the store's clock. All deadlines in the replicated state use this clock.
     StoreInstant
 }
 
 instant! {
-    /// A reading of the renewal clock, to which the deadlines in the leader's memory refer.
+    /// A reading of the renewal clock. The deadlines in the leader's memory use this clock.
     RenewalInstant
 }
 

@@ -1,7 +1,8 @@
 //! What the rest of the store needs to know about each command and operation.
 //!
-//! The matches list every variant, so that a new one does not compile until each question has an
-//! answer. A default could let it bypass the quota, or use a lease that has already expired.
+//! The matches list every variant, so that a new variant does not compile until each of its
+//! properties is defined. With a default arm, a new command could silently bypass the quota, or use
+//! a lease that has already expired.
 
 use raftkv_log::Space;
 
@@ -76,8 +77,8 @@ impl<'a> Command<'a> {
         }
     }
 
-    /// Returns what the command does to the size of the store. A full store or disk rejects
-    /// `Takes`, and the last of the log space is reserved for `Frees`.
+    /// Returns how the command affects the size of the store. A full store or disk rejects `Takes`,
+    /// and the final reserve of log space is kept for `Frees`.
     pub fn space(&self) -> Space {
         match self {
             Command::Put { .. } | Command::Grant { .. } => Space::Takes,
@@ -98,8 +99,9 @@ impl<'a> Command<'a> {
             | Command::Settings { .. }
             | Command::Alarm { .. }
             | Command::RecordBackup { .. } => Space::Keeps,
-            // These may free nothing, but need the same priority. An operator must be able to log
-            // in to free space, and to lock out the user that has taken it.
+            // These commands may free nothing, but need the same priority as those that do. An
+            // operator must be able to log in to free space, and to lock out the user that has
+            // filled the store.
             Command::Auth(_) | Command::IssueToken(_) | Command::RenewTokens(_) | Command::RevokeToken(_) => {
                 Space::Frees
             }
@@ -128,7 +130,8 @@ impl<'a> Command<'a> {
         }
     }
 
-    /// Appends the IDs of the leases that the command refers to. They expire first if they are overdue.
+    /// Appends the IDs of the leases that the command refers to. The store expires any of them that
+    /// are overdue before it runs the command.
     pub(crate) fn add_named_leases(&self, leases: &mut Vec<u64>) {
         match self {
             Command::Grant { lease, .. } | Command::Revoke { lease } => leases.push(*lease),

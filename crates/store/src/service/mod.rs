@@ -182,7 +182,8 @@ impl Service {
     }
 
     /// Sets the rules for passwords and tokens, and limits the memory of concurrent password
-    /// hashes. Each takes up to 19 MiB, and one can always run.
+    /// hashing. Each hash takes up to 19 MiB. One hash can always run, even if it exceeds the
+    /// limit.
     pub fn logins(self, policy: LoginPolicy, hashing_bytes_max: u64) -> Self {
         Service { logins: Logins::new(policy, hashing_bytes_max), ..self }
     }
@@ -193,17 +194,18 @@ impl Service {
         Service { may_bootstrap_auth: Arc::new(is_enabled.into()), ..self }
     }
 
-    /// Sets whether the member has yet to receive the cluster's users. Authentication is off in its
-    /// empty store, and may be off in the old states that it replays. So clients must wait until it
-    /// has [caught up](Service::caught_up) once.
+    /// Sets whether the member has yet to receive the cluster's users. Authentication is off in the
+    /// member's empty store, and may be off in the old states that the member replays. So clients
+    /// must wait until the member has [caught up](Service::caught_up) once.
     pub fn lacks_users(self, lacks_users: bool) -> Self {
         Service { lacks_users: Arc::new(Preemptible::new(lacks_users.into())), ..self }
     }
 
     /// Wakes watchers, monitors the quota, and renews tokens.
     ///
-    /// These jobs share a task, and so tokio's budget of operations per turn, which one busy job
-    /// can use up. Unless it is `biased`, `join!` lets each job go first in turn.
+    /// These jobs share a task, and therefore share tokio's cooperative scheduling budget, which
+    /// one busy job can use up. The `join!` must not be `biased`, so that it rotates which job is
+    /// polled first.
     pub async fn run(&self) {
         tokio::join!(
             watch::dispatch(&self.log, &self.watchers),
@@ -215,9 +217,10 @@ impl Service {
         );
     }
 
-    /// Renews and expires leases whenever this member leads. Returns when the member stops.
+    /// Renews and expires leases whenever this member is the leader. Returns when the member stops.
     ///
-    /// It needs a task of its own, so that no renewal waits while thousands of watchers are woken.
+    /// Run this in its own task, so that renewals do not have to wait while thousands of watchers
+    /// are woken.
     pub async fn lead(self) {
         let log = &self.log;
         log.while_leading(|term| async move {

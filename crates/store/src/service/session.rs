@@ -1,4 +1,4 @@
-//! A [`Session`] runs operations in the name of one caller.
+//! A [`Session`] runs operations on behalf of one caller.
 //!
 //! The sibling modules add the operations. This one has what they share: the permission checks, and
 //! the two ways to read the local store.
@@ -30,8 +30,8 @@ const SHORT_READ_BYTES: Threshold = Threshold { normal: 5 << 20, tiny: 200 };
 /// A result is in memory this many times while a front end encodes it.
 const RESULT_COPIES: usize = 2;
 
-/// The state as a read sees it. The read must say what it needs before it gets the data, so each
-/// read is authorized on the state that answers it.
+/// Guards the state during a read. The read must name the permission that it needs before it gets
+/// the data. So each read is authorized against the same state from which it is answered.
 #[derive(Clone, Copy)]
 pub(super) struct Guarded<'a> {
     state: &'a State,
@@ -66,11 +66,12 @@ pub struct Session<'a> {
     pub(super) service: &'a Service,
     pub(super) caller: &'a Caller,
     pub(super) denial_note: Option<&'a DenialNote>,
-    /// When the write in progress has arrived. Without it, a write's age counts from its proposal.
+    /// When the current write arrived. If this is `None`, the write's age counts from its proposal.
     pub(super) received_at: Option<Instant>,
 }
 
-/// What the caller lacked at the last denial of a request. See [`Session::noting_denials`].
+/// The permission that the caller lacked when a request was last denied. See
+/// [`Session::noting_denials`].
 #[derive(Debug, Default)]
 pub struct DenialNote(pub(super) Mutex<Option<String>>);
 
@@ -84,7 +85,8 @@ impl Service {
 
 impl<'a> Session<'a> {
     /// Returns a session for a request that began to arrive at `received_at`. The age of a write
-    /// with an idempotency key counts from then, or else from its proposal.
+    /// with an idempotency key counts from that time. Without `received_at`, the age counts from
+    /// the write's proposal.
     #[must_use]
     pub fn for_request_from(self, received_at: Option<Instant>) -> Self {
         Session { received_at, ..self }
@@ -119,8 +121,9 @@ impl<'a> Session<'a> {
         if self.check(requirement).is_ok() {
             return Ok(());
         }
-        // Without a leader, an anonymous client is denied immediately. A browser asks for its
-        // password only after a denial, and must be able to log in at a member without a quorum.
+        // Without a leader, an anonymous client is denied immediately. A browser prompts for a
+        // password only after a denial, and the user must be able to log in at a member without a
+        // quorum.
         if self.caller.login.is_some() || self.service.leadership().leader.is_some() || self.must_wait_for_users() {
             self.wait_for(Consistency::Linearizable).await?;
         }
@@ -191,8 +194,8 @@ impl<'a> Session<'a> {
         if let Some(result) = self.read_short(&read) { result } else { self.read_long(read).await }
     }
 
-    /// Runs a read under the store's lock. Returns `None` if it is too long for that, or if its
-    /// result has to wait for memory.
+    /// Runs a read under the store's lock. Returns `None` if the read exceeds the work limit of a
+    /// short read, or if its result has to wait for memory.
     pub(super) fn read_short<T>(
         &self,
         read: impl FnOnce(Guarded<'_>, &WorkLimit) -> Result<T, ApplyError>,
@@ -219,8 +222,8 @@ impl<'a> Session<'a> {
         let service = self.service.clone();
         let caller = self.caller.clone();
         let read = Arc::new(read);
-        // A response stream is not polled while its client does not read. Without a task, it could
-        // be granted a permit and never use or release it.
+        // Run the read in a task, because a response stream is not polled while its client does not
+        // read. The stream could otherwise be granted a permit, and never use or release it.
         let task = tokio::spawn(async move {
             let session = service.session(&caller);
             let (result, bytes) = session.read_copy(read.clone()).await?;
@@ -272,8 +275,8 @@ impl<'a> Session<'a> {
     }
 }
 
-/// Ties a large charge to an entry of a result, so that it lasts until a front end has encoded and
-/// dropped that result.
+/// Attaches a large charge to an entry of a result. The memory then stays charged until a front end
+/// has encoded and dropped that result.
 pub(super) fn attach_to_result(charge: Charge, entry: Option<&mut KeyEntry>) {
     if charge.bytes() > SMALL_BYTES_MAX
         && let Some(entry) = entry

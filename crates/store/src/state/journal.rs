@@ -21,12 +21,13 @@ use super::leases::Lease;
 use crate::clocks::StoreInstant;
 use crate::command::{self, AuthChange, JournalPosition};
 
-/// The open block is sealed at this size. That bounds what a write must copy while a clone of the
-/// state shares the block. Sealed blocks have exactly this size, so they do not fragment the
-/// memory.
+/// The open block is sealed at this size. The limit bounds how much a write must copy while a clone
+/// of the state shares the open block. Sealed blocks have exactly this size, so they do not
+/// fragment the memory.
 const BLOCK_BYTES: Threshold = Threshold { normal: 64 << 10, tiny: 64 };
 
-/// One step from a state to the next. Archive files contain these, so variants are only appended.
+/// One step from a state to the next. Archive files contain these records, so add new variants only
+/// at the end.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum JournalRecord<'a> {
     /// The following records come from a log entry with this time.
@@ -55,7 +56,8 @@ pub struct Journal {
     start: JournalPosition,
     end: JournalPosition,
     /// The log index and the Unix time of the last entry at which the leader set the time back, or
-    /// zeros. The next position carries it. A stopped journal tracks it, too.
+    /// zeros. The next journal position includes these values. They are tracked even while the
+    /// journal is stopped.
     pub(super) step_back: (u64, u64),
     /// The full blocks of records, oldest first.
     #[serde(skip)]
@@ -65,7 +67,8 @@ pub struct Journal {
     pub(super) open: Arc<Vec<u8>>,
 }
 
-/// Whether a journal takes new records. A snapshot has the limit, or 0 for a stopped journal.
+/// Whether a journal accepts new records. A snapshot stores the mode as the size limit, or as 0 for
+/// a stopped journal.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(from = "u64", into = "u64")]
 enum Mode {
@@ -92,7 +95,8 @@ impl From<Mode> for u64 {
 pub struct JournalCopy {
     /// The records.
     pub journal: Journal,
-    /// The number of keys after them, which is unknown if the journal has stopped.
+    /// The number of keys in the state after those records. It is unknown if the journal has
+    /// stopped.
     pub keys: Option<u64>,
 }
 
@@ -231,8 +235,8 @@ impl Journal {
         self.start = position;
     }
 
-    /// Checks a journal from a snapshot: its blocks, which have `block_bytes`, must fill the space
-    /// between its positions.
+    /// Checks a journal from a snapshot. `block_bytes` is the total size of its blocks, which must
+    /// equal the distance between the journal's start and end.
     pub(super) fn is_valid(&self, block_bytes: usize) -> bool {
         let bytes = block_bytes as u64;
         self.end.offset.checked_sub(self.start.offset) == Some(bytes)
@@ -241,7 +245,8 @@ impl Journal {
 }
 
 /// The end of a journal while a command appends to it. The size of the records is known only once
-/// they are encoded, so the blocks that fill up wait here until the last record has fit.
+/// they are encoded, so the append may have to be rolled back. Full blocks therefore wait here
+/// until all records are known to fit.
 struct Tail<'j> {
     open: &'j mut Vec<u8>,
     /// The length of the open block before the command.
@@ -262,7 +267,8 @@ impl<'j> Tail<'j> {
     }
 
     fn split_off_full_blocks(&mut self) {
-        // A snapshot may have brought a larger open block.
+        // The open block may already be larger than `BLOCK_BYTES`, if it was restored from a
+        // snapshot.
         let block_bytes = BLOCK_BYTES.get().max(self.earlier_bytes);
         if self.open.len() >= block_bytes {
             self.full_blocks.extend(self.open.chunks_exact(block_bytes).map(Bytes::copy_from_slice));

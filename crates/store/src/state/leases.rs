@@ -1,14 +1,16 @@
 //! Leases and the keys that they keep alive.
 //!
-//! A client cannot renew its lease while the cluster has lost its leader. So each unplanned
-//! election extends the leases that exist by a grace period. The store adds the grace to a lease
-//! lazily, when the lease's deadline has passed, so an election takes no time per lease.
+//! A client cannot renew its lease while the cluster has no leader. So each unplanned election
+//! extends the existing leases by a grace period. The store adds the grace period to a lease
+//! lazily, once the lease's deadline has passed. An election therefore does not have to update
+//! every lease.
 //!
 //! A key with a TTL has a *single-key lease*, which other keys cannot share and elections do not
 //! extend.
 //!
-//! A lease is *open* while the leader renews it in its memory. It has no deadline here then, and
-//! cannot expire until it is *closed*: by the leader's command, or by the next term's first entry.
+//! A lease is *open* while the leader renews it in memory. An open lease has no deadline in the
+//! replicated state, and cannot expire until it is *closed*. It is closed by a command from the
+//! leader, or by the first entry of the next term.
 
 use std::sync::Arc;
 
@@ -25,8 +27,8 @@ use crate::clocks::StoreInstant;
 pub(super) const LEASE_BYTES: u64 = 128;
 pub(super) const ATTACHED_KEY_BYTES: u64 = 48;
 
-/// The most that elections add to a lease between two renewals. So a lease whose owner is gone
-/// expires even if elections never stop.
+/// The maximum time that elections add to a lease between two renewals. With this limit, a lease
+/// whose owner is gone expires even if elections never stop.
 const GRACE_MILLIS_MAX: u32 = 15_000;
 
 /// A time to live that keys share.
@@ -40,10 +42,10 @@ pub struct Lease {
     /// When the lease expires unless it is renewed. For an open lease, this only reflects the
     /// renewal that has opened it.
     pub deadline: StoreInstant,
-    /// The term of the last renewal. Only later elections extend the lease, so a single-key lease
-    /// has `u64::MAX`.
+    /// The term of the last renewal. Only elections of later terms extend the lease. A single-key
+    /// lease has `u64::MAX`, so that no election extends it.
     pub term: u64,
-    /// The grace that the deadline already includes.
+    /// The grace period that `deadline` already includes.
     pub grace_millis: u32,
 }
 
@@ -173,7 +175,8 @@ impl Leases {
         if let Expiry::At { deadline } = self.expiry(id)? { Some(deadline) } else { None }
     }
 
-    /// Returns whether a lease must now get its pending grace, or else expire.
+    /// Returns whether a lease's deadline has passed. The lease must then get its pending grace
+    /// period, or expire if it has none.
     pub fn is_due(&self, id: u64, now: StoreInstant) -> bool {
         self.get(id).is_some_and(|lease| lease.deadline < now) && self.opening(id).is_none()
     }
@@ -204,7 +207,8 @@ impl Leases {
         }
     }
 
-    /// Gives a lease its deadline, if it is still open since the entry at the index `opening`.
+    /// Closes a lease and sets its deadline. Does nothing unless the lease is still open, and was
+    /// last opened by the entry at the index `opening`.
     pub fn close(&mut self, id: u64, opening: u64, deadline: StoreInstant) {
         if let Some(lease) = self.get(id)
             && self.opening(id) == Some(opening)
@@ -213,8 +217,9 @@ impl Leases {
         }
     }
 
-    /// Closes all open leases, because the memory with their deadlines is gone. Each gets a full
-    /// TTL from the time `start`, which counts as including `grace_millis`.
+    /// Closes all open leases, because their deadlines were lost with the previous leader's memory.
+    /// Each lease gets a full TTL from the time `start`. The new deadline is recorded as already
+    /// including `grace_millis`.
     pub fn close_all(&mut self, start: StoreInstant, grace_millis: u32) {
         while let Some((id, _)) = self.openings.nth(0) {
             let id = id_of(id);
@@ -223,7 +228,7 @@ impl Leases {
         }
     }
 
-    /// Removes a lease from the open ones, or else from the deadlines.
+    /// Removes a lease from the open leases if it is open, and otherwise from the deadlines.
     fn unschedule(&mut self, id: u64, lease: Lease) {
         let id = id.to_be_bytes();
         match self.openings.remove(&id) {
@@ -246,7 +251,8 @@ impl Leases {
         }
     }
 
-    /// Postpones the deadline of a lease by its pending grace. Returns false if it has none.
+    /// Postpones the deadline of a lease by its pending grace period. Returns false if no grace
+    /// period is pending.
     pub fn apply_grace(&mut self, id: u64) -> bool {
         let lease = self.get(id).expect("the caller has found it");
         let more = self.pending_grace_millis(lease);
@@ -330,7 +336,7 @@ impl Leases {
         Some(ttl_millis)
     }
 
-    /// Replaces a lease that exists. It is not open afterward.
+    /// Replaces an existing lease. If the lease was open, this closes it.
     pub fn replace(&mut self, id: u64, lease: Lease) {
         let old = std::mem::replace(self.leases.get_mut(&id.to_be_bytes()).expect("the caller has found it"), lease);
         self.unschedule(id, old);
@@ -371,8 +377,8 @@ impl Leases {
         self.deadlines.first_overdue(now).map(|id| id_of(&id))
     }
 
-    /// Returns the ID of each overdue lease, followed by its keys. Their number estimates the work
-    /// of expiring them.
+    /// Returns the ID of each overdue lease, followed by its keys. The number of items estimates
+    /// the work of expiring those leases.
     pub fn overdue(&self, now: StoreInstant) -> impl Iterator<Item = &[u8]> {
         self.deadlines.overdue(now).flat_map(|id| std::iter::once(id).chain(self.keys(id_of(id))))
     }

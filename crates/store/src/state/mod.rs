@@ -1,7 +1,7 @@
 //! The replicated [`State`], and the commands that change it.
 //!
-//! It reads no system clock, randomness, I/O or local setting. Time comes from the log entries.
-//! So all members that apply the same log have the same state.
+//! The state machine uses no system clock, randomness, I/O or local setting. Time comes from the
+//! log entries. So all members that apply the same log have the same state.
 //!
 //! Old changes leave the history in two ways. A client can *compact* it explicitly, which raises
 //! `next_compaction`. The store also drops them automatically when the history exceeds the largest
@@ -87,7 +87,7 @@ use crate::clocks::StoreInstant;
 use crate::command;
 use crate::command::{Command, Identity, KeyRange, LeaseOption, Op};
 
-/// The history keeps at least this much, whatever its limit is.
+/// The history may always grow to this size, even if its configured limit is lower.
 pub const HISTORY_BYTES_MIN: ReplicatedThreshold<u64> = ReplicatedThreshold { normal: 32 << 20, tiny: 1 << 10 };
 /// The history also keeps at least the size of the live data, divided by this.
 const HISTORY_DIVISOR: u64 = 8;
@@ -112,7 +112,7 @@ const KEY_SNAPSHOT_BYTES: u64 = 40;
 /// Start with [`State::bootstrapped`]: the default has revision 0, which no cluster has.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct State {
-    /// The newest version of each key. The tree counts those with a lease.
+    /// The newest version of each key. The tree also counts the keys that have a lease.
     pub(crate) keys: Tree<Value, Count>,
     /// The revision of the deletion, for each deleted key in the history.
     tombstones: Tree<u64, Max>,
@@ -140,7 +140,7 @@ pub struct State {
     /// The time and the term of the last entry that had a time.
     log_time: Timestamp,
     time_term: u64,
-    /// The member in whose name an operator has raised the `NOSPACE` alarm.
+    /// The member for which an operator has raised the `NOSPACE` alarm.
     alarm: Option<MemberId>,
     /// The outcome of scheduled backups. The store does not interpret it.
     backup_record: Arc<str>,
@@ -153,7 +153,7 @@ pub struct State {
     applied: u64,
     pub(crate) content_hash: u64,
     log_hash: u64,
-    /// Not replicated. Its reference count tells whether a copy of this state exists.
+    /// Not replicated. Its reference count shows whether a copy of this state exists.
     copies: Arc<()>,
 }
 
@@ -378,10 +378,12 @@ impl State {
     /// `unix_millis`.
     ///
     /// Clients of the old cluster may have seen later revisions. So the revision jumps past any
-    /// that the old cluster can have reached, and all earlier ones count as compacted. Clients then
-    /// cannot mistake an old result for a new one, and watchers learn that they missed events.
+    /// revision that the old cluster can have reached, and all earlier revisions count as
+    /// compacted. Clients then cannot mistake an old result for a new one, and watchers learn that
+    /// they missed events.
     ///
-    /// All tokens end, because a backup does not know which of them have been revoked since.
+    /// All tokens are invalidated, because a backup cannot know which of them were revoked after it
+    /// was taken.
     pub fn begin_new_cluster(&mut self, revision: u64, unix_millis: u64) {
         self.auth.tokens = Tokens::default();
         self.backup_record = Arc::default();
@@ -410,8 +412,8 @@ impl State {
         self.keys.iter().map(|(key, value)| (&key[..], value.read()))
     }
 
-    /// Visits all keys in order, and frees each one afterward. So a caller that copies them does
-    /// not hold the store twice.
+    /// Visits all keys in order, and frees each key afterward. So a caller that copies the keys
+    /// never holds the store in memory twice.
     pub fn drain(mut self, mut visit: impl FnMut(&[u8], KeyValue)) {
         let mut keys = mem::take(&mut self.keys);
         drop(self);
@@ -479,8 +481,8 @@ impl State {
 
     /// Returns a work limit, in keys, that is enough to count and sort all keys at any revision.
     pub fn full_read_keys_max(&self) -> usize {
-        // This allows at least 11 visits per key (88 bytes or more), and 4 per change in the
-        // history (16 bytes or more).
+        // This allows at least 11 visits per key, because a key takes 88 bytes or more. It also
+        // allows 4 visits per change in the history, which takes 16 bytes or more.
         Cost::LONG.keys + (self.size_bytes() / 8 + self.history.bytes() / 4) as usize
     }
 
@@ -494,8 +496,8 @@ impl State {
         self.history_bytes_max
     }
 
-    /// Returns whether the configured limit should be set to `bytes_max`: it differs, and the
-    /// history is large enough that the limit will soon matter.
+    /// Returns whether the configured limit should be set to `bytes_max`. That is the case if the
+    /// current limit differs, and the history is large enough that the limit will soon matter.
     pub fn needs_history_limit(&self, bytes_max: u64) -> bool {
         self.history_bytes_max != bytes_max && self.history.bytes() > HISTORY_BYTES_MIN.get() / 8
     }
@@ -537,7 +539,7 @@ impl State {
         self.next_compaction.saturating_sub(1)
     }
 
-    /// Returns the member in whose name an operator has raised the `NOSPACE` alarm.
+    /// Returns the member for which an operator has raised the `NOSPACE` alarm.
     pub fn alarm(&self) -> Option<MemberId> {
         self.alarm
     }

@@ -1,8 +1,9 @@
 //! What a store holds: its state, or only some metadata while a snapshot replaces that state.
 //!
-//! A member has memory for only one state. So it frees the old one before it loads a snapshot from
-//! the leader. Meanwhile it has no [`State`] at all, so no reader can mistake it for an empty one.
-//! It keeps the old users and roles, so authentication still works, as on any lagging member.
+//! A member has enough memory for only one state. So it frees the old state before it loads a
+//! snapshot from the leader. During the load, the member has no [`State`] at all, so no reader can
+//! mistake the store for an empty store. The member keeps the old users and roles, so
+//! authentication still works, as on any lagging member.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,8 +15,8 @@ use tracing::warn;
 use super::copies::SnapshotCopies;
 use crate::state::{Auth, State, Summary};
 
-/// How long a snapshot waits for the long reads and scripts on the old state. They have limits of
-/// their own, but a script can get stuck.
+/// How long loading a snapshot waits for the long reads and scripts that still use the old state.
+/// Those have their own limits, but a script can get stuck.
 const READERS_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 

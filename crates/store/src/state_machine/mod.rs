@@ -48,8 +48,9 @@ pub struct Store {
 
 /// The last entry that has changed a key or compacted the history.
 ///
-/// A snapshot that includes it is up to date, although the log of an idle cluster keeps growing:
-/// elections, logins and lease renewals all add entries.
+/// A snapshot that includes this entry counts as up to date. The last log index would not do,
+/// because even the log of an idle cluster keeps growing: elections, logins and lease renewals all
+/// add entries.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LastChange {
     /// The index of that entry, or of the snapshot that was loaded after it.
@@ -101,7 +102,8 @@ impl Store {
         self.content.loaded_mut()
     }
 
-    /// Returns the state of a store that cannot be loading, such as one in an offline tool.
+    /// Returns the state of a store that is known not to be loading, such as the store of an
+    /// offline tool.
     pub fn expect_loaded(&self) -> &State {
         self.loaded().expect(LOADED)
     }
@@ -205,7 +207,8 @@ impl StateMachine for Store {
         self.last_change.update(self.content.loaded_mut().expect(LOADED));
     }
 
-    /// The hash of the log covers the commands, and so the users and leases that they have created.
+    /// The content hash covers only keys. The log hash covers all commands, and therefore also the
+    /// users and leases that they have created.
     fn state_hash(&self) -> u64 {
         let state = self.expect_loaded();
         state.content_hash() ^ state.log_hash().wrapping_add(state.revision())

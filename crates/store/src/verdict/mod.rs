@@ -1,8 +1,8 @@
 //! The verdict: whether the cluster accepts writes, how many failures it tolerates, and its problems.
 //!
-//! Any member computes it from a [`HealthReport`] of each member that it reaches. `raftkv status`,
-//! the console, the metrics and the alerts only display it. `docs/design/store/verdict.md` has the
-//! reasons.
+//! Any member can compute the verdict, from the [`HealthReport`] of each member that it reaches.
+//! `raftkv status`, the console, the metrics and the alerts only display the verdict.
+//! `docs/design/store/verdict.md` explains the design.
 
 mod advice;
 mod problem;
@@ -73,9 +73,9 @@ fn summarize(verdict: &Verdict) -> String {
 
 /// Returns how many more voters may fail before these members lose their quorum.
 ///
-/// Any voter may have to lead, so this counts the largest set of unimpaired voters that
-/// all reach each other. For example, with five voters and a broken link between two of them, that
-/// set has four voters. The quorum is three, so the cluster tolerates one failure.
+/// Any voter may have to become the leader, so this counts the largest set of unimpaired voters
+/// that can all reach each other. For example, with five voters and a broken link between two of
+/// them, that set has four voters. The quorum is three, so the cluster tolerates one failure.
 pub fn tolerated_failures(members: &[MemberVerdict]) -> usize {
     tolerated_without(members, &[])
 }
@@ -90,7 +90,8 @@ fn tolerated_without(members: &[MemberVerdict], excluded: &[MemberId]) -> usize 
     let available = Vec::from_iter(members.iter().filter(|member| is_available(member)));
     let Some((from, to)) = find_broken_link(&available) else { return spare };
 
-    // Only one end of the link can count. Try excluding each, and keep the better result.
+    // Only one of the two voters on a broken link can be in the set. Try excluding each, and keep
+    // the better result.
     let also_without = |id| tolerated_without(members, &[excluded, &[id]].concat());
     also_without(from).max(also_without(to))
 }
@@ -154,7 +155,8 @@ impl<'a> Evidence<'a> {
     fn health(&self, id: MemberId) -> MemberHealth {
         let self_reported = self.reports.get(&id).map(|report| report.health);
         match (self_reported, self.lag(id)) {
-            // A member whose new term waits for a hung disk looks unreachable to the leader.
+            // A member's own report of a fault takes precedence. For example, a member that cannot
+            // persist a new term on its hung disk looks unreachable to the leader.
             (Some(own), _) if own != MemberHealth::Healthy => own,
             (_, Some(lag)) => lag.health,
             (Some(own), None) => own,
@@ -183,18 +185,19 @@ impl<'a> Evidence<'a> {
         }
     }
 
-    /// Returns the ID and the report of the member whose connections explain an unreachable member.
+    /// Returns the ID and the report of the member whose connection errors are used to explain an
+    /// unreachable member. This is the leader, or else this member.
     fn observer(&self) -> (MemberId, &HealthReport) {
         self.leader.unwrap_or((self.id, &self.reports[&self.id]))
     }
 
-    /// Whether member `id` responds to any member, if only with an error.
+    /// Whether member `id` responds to any member, even if only with an error.
     fn is_running(&self, id: MemberId) -> bool {
         if self.reports.contains_key(&id) {
             return true;
         }
-        // The connections to a dead machine stay open for some seconds. They prove nothing until the
-        // observer has lost its own.
+        // The connections to a dead machine stay open for some seconds. So other members' open
+        // connections prove nothing until the observer has lost its own connection.
         let Some(error) = self.observer().1.connection_errors.get(&id) else { return false };
         // A member measures round trips only to the peers that it knows.
         let knows = |report: &HealthReport| report.delays.as_ref().is_some_and(|own| own.round_trips.contains_key(&id));
@@ -202,8 +205,9 @@ impl<'a> Evidence<'a> {
         error.is_rejection || error.is_starting || self.reports.values().any(is_connected)
     }
 
-    /// Returns the healthy followers that member `id` cannot reach, if it is one itself.
-    /// An unhealthy member is already reported as a problem, so its links are ignored.
+    /// Returns the healthy followers that member `id` cannot reach, if that member is a healthy
+    /// follower itself. An unhealthy member is already reported as a problem, so its links are
+    /// ignored.
     fn unreachable_followers(&self, id: MemberId) -> Vec<MemberId> {
         let is_healthy_follower =
             |id: &MemberId| Some(*id) != self.leader_id() && self.health(*id) == MemberHealth::Healthy;
@@ -376,8 +380,8 @@ fn list_members(ids: impl Iterator<Item = MemberId>) -> String {
     Vec::from_iter(ids.map(|id| format!("member {id}"))).join(" and ")
 }
 
-/// Completes a verdict with the `own` verdict of another member, which a client may reach even if
-/// no member does.
+/// Adds to `verdict` what an unreachable member reports in its `own` verdict. A client may be able
+/// to reach that member even if no other member can.
 pub fn complete(verdict: &mut Verdict, own: &Verdict) {
     let id = own.seen_by;
     let Some(member) = verdict.members.iter_mut().find(|member| member.id == id && member.role.is_none()) else {

@@ -1,8 +1,9 @@
 //! Rejects writes that would make the store outgrow the available memory.
 //!
-//! The quota is a shared setting, and the member that receives a request checks it. The store never
-//! does, because members learn of a new quota at different times, and must apply the same writes.
-//! So concurrent writes through several members can exceed the quota a little.
+//! The quota is a shared setting, and the member that receives a request checks it. The state
+//! machine never checks the quota, because members learn of a new quota at different times, but
+//! must all apply the same writes. As a result, concurrent writes through several members can
+//! exceed the quota a little.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -17,21 +18,22 @@ use crate::settings::{QUOTA_BYTES, UNLIMITED};
 use crate::state::{ApplyError, Summary, added_bytes};
 use crate::state_machine::Store;
 
-/// A store counts as full if its room is below both 2% of the quota and the largest command.
+/// A store counts as full if its free space is less than both 2% of the quota and the largest
+/// command.
 const FULL_DIVISOR: u64 = 50;
 
-/// With less free space than this, each write reads the store's exact size. With more, writes skip
-/// the check, so that they do not wait for the lock while entries are applied.
+/// With less free space than this, each write reads the store's exact size. With more free space,
+/// writes skip the check, so that they do not wait for the lock while entries are applied.
 const MARGIN_BYTES: u64 = 128 << 20;
 
 /// Results that are stored for retries may use a quarter of the quota, and at least 16 MiB. They
 /// are counted apart from the data, so that a full store still accepts a deletion with an
 /// `Idempotency-Key`.
 ///
-/// Writes that can return values get only the first half of that share, so that they cannot lock
-/// out the other writes. A burst of large results can still exceed the whole share between two
-/// checks. So they do not count against the other writes, and only the store's own limit bounds
-/// them.
+/// Writes that can return values may use only the first half of that share, so that they cannot
+/// lock out the other writes. A burst of large results can still exceed the whole share between two
+/// checks. So large results do not count against the other writes' share, and only the store's own
+/// limit bounds them.
 const RESULTS_DIVISOR: u64 = 4;
 const RESULTS_BYTES_MIN: u64 = 16 << 20;
 
@@ -46,7 +48,7 @@ pub struct Quota {
     reserved_bytes: AtomicU64,
     /// Whether the results that are stored for retries exceed half of their share.
     has_too_many_values: AtomicBool,
-    /// Whether they exceed all of it, even without the large ones.
+    /// Whether the stored results exceed their whole share, not counting the large results.
     has_too_many_results: AtomicBool,
 }
 
@@ -55,8 +57,8 @@ pub fn quota_bytes(log: &Handle<Store>) -> u64 {
     log.read_settings(|settings| settings.value(QUOTA_BYTES)).unwrap_or(UNLIMITED)
 }
 
-/// Returns whether a store of this size is full. It rarely exceeds the quota, because the write
-/// that would do so is rejected.
+/// Returns whether a store of this size is full. A full store is usually still below the quota,
+/// because the write that would exceed the quota is rejected.
 pub fn is_full(size_bytes: u64, quota_bytes: u64) -> bool {
     size_bytes + (quota_bytes / FULL_DIVISOR).min(COMMAND_BYTES_MAX as u64) > quota_bytes
 }
@@ -112,7 +114,8 @@ impl Quota {
         if total_bytes <= self.cached_bytes_max.load(Ordering::Relaxed) {
             return Ok(reservation);
         }
-        // Only the current quota rejects a write, because it may have risen since the last check.
+        // Check the current quota before rejecting the write, because the quota may have risen
+        // since it was cached.
         if total_bytes > quota_bytes(log) { Err(Error::StoreFull) } else { Ok(reservation) }
     }
 

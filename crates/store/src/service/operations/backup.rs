@@ -3,8 +3,8 @@
 //! Clients download it through [`Session::backup`], and scheduled backups use the same code. The
 //! copy is a copy-on-write clone, so writes continue while another thread encodes it.
 //!
-//! Downloads run one at a time. Scheduled backups run independently of them, so a slow client never
-//! delays the schedule, and a slow backup target never delays a client.
+//! Downloads run one at a time. Scheduled backups run independently of downloads, so a slow client
+//! never delays the schedule, and a slow backup target never delays a client.
 
 use std::io::{self, Write};
 
@@ -28,8 +28,9 @@ pub type BackupEncoder = fn(&SnapshotCopy, &[MemberStatus], &mut dyn Write) -> i
 
 /// A backup that is ready to be sent.
 ///
-/// It holds a clone of the store, which keeps the old data that later writes replace. So its memory
-/// grows with each write. If the member needs that memory, the backup fails.
+/// The backup holds a clone of the store, which keeps old data alive after later writes replace it.
+/// So the backup's memory usage grows with each write. If the member needs that memory, the backup
+/// fails.
 pub struct Backup {
     write: WriteSnapshot,
     /// Approximate size of the file.
@@ -38,7 +39,8 @@ pub struct Backup {
     download: Option<Download>,
 }
 
-/// The client of a backup. It must keep the role `root` to the end.
+/// The client that downloads a backup. The download fails if the client loses the role `root`
+/// before the end.
 struct Download {
     service: Service,
     caller: Caller,
@@ -54,8 +56,8 @@ impl Session<'_> {
         self.download(async { Ok(self.service.begin_backup().await?.0) }).await
     }
 
-    /// Like [`Session::backup`], for this member's own state with its history, in another format.
-    /// It needs no quorum, so the copy may lack acknowledged writes.
+    /// Like [`Session::backup`], but copies this member's local state with its history, in another
+    /// format. An export needs no quorum, so the copy may lack acknowledged writes.
     pub async fn export(&self, encode: BackupEncoder) -> Result<Backup> {
         self.wait_for(Consistency::Stale).await?;
         self.download(self.service.begin_export(encode)).await
@@ -69,7 +71,7 @@ impl Session<'_> {
         self.authorize(Requirement::RootTo("download a backup")).await?;
         let _turn = self.service.downloads.clone().acquire_owned().await.expect("the semaphore is never closed");
         let mut backup = begin.await.map_err(|error| self.reject(error))?;
-        // The member may have applied a revocation meanwhile.
+        // Check again, because the caller may have lost the role during the wait.
         self.authorize(Requirement::RootTo("download a backup")).await?;
 
         self.record(AuditEvent::Backup, AuditOutcome::Ok, format_args!("download a backup"));
@@ -115,8 +117,8 @@ impl Service {
 }
 
 impl Backup {
-    /// Returns the file in parts. An error ends the stream. It wraps an [`Error`] if the client
-    /// has lost its access.
+    /// Returns the file in parts. An error ends the stream. If the client has lost its access, the
+    /// I/O error wraps an [`Error`].
     pub fn parts(self) -> mpsc::Receiver<io::Result<Bytes>> {
         let (parts, receiver) = mpsc::channel(PARTS_MAX);
         let Backup { write, download, .. } = self;

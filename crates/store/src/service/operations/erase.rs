@@ -23,8 +23,8 @@ const FILES_REMAIN: &str = "it cannot write its new files, a follower still need
                             snapshot; check `raftkv status`, and retry";
 
 impl Session<'_> {
-    /// Takes an ordinary snapshot if the caller has the role `root`, unless the newest one has all
-    /// changes of keys and all compactions. It needs no quorum.
+    /// Takes an ordinary snapshot, unless the newest snapshot already includes all key changes and
+    /// all compactions. The caller needs the role `root`. The call needs no quorum.
     pub async fn take_snapshot(&self) -> Result<()> {
         self.authorize(Requirement::RootTo("defragment")).await?;
         let log = &self.service.log;
@@ -32,15 +32,17 @@ impl Session<'_> {
         self.now(internal::take_snapshot(log, index).await.map_err(Error::NotApplied)).split()
     }
 
-    /// Erases the values that any member has deleted and compacted so far, if the caller has the
-    /// role `root`. The result lists what remains.
+    /// Erases from this member's files the values that have been deleted and compacted so far,
+    /// through any member. The caller needs the role `root`. The result lists where deleted data
+    /// may remain.
     pub async fn erase(&self) -> Result<Erasure> {
         self.authorize(Requirement::RootTo("erase deleted data")).await?;
         let mut remaining = Vec::new();
         if !self.wait_for_older_copies().await?.value {
             remaining.push(STATE_REMAINS.to_owned());
         }
-        // On a tight disk, only the first rewrite makes room for the new segment of a second one.
+        // On a nearly full disk, the first rewrite may lack space for the new segment. It still
+        // frees space, so a second rewrite can succeed.
         if !self.rewrite_files().await?.value {
             sleep(REWRITE_RETRY_DELAY).await;
             if !self.rewrite_files().await?.value {
@@ -60,8 +62,9 @@ impl Session<'_> {
         self.now(internal::rewrite_files(&self.service.log).await.map_err(Error::NotApplied)).split()
     }
 
-    /// Catches up, and waits until the state has lost the stored results and the journal records that
-    /// it has now. Both may hold deleted values. Returns false if that takes too long.
+    /// Catches up, and then waits until the stored results and the journal records that exist now
+    /// have been removed from the state. Both may hold deleted values. Returns false if they remain
+    /// after `WAIT_MAX`.
     async fn wait_for_older_copies(&self) -> Result<bool> {
         let deadline = Instant::now() + WAIT_MAX;
         let (now, offset) = self.read_current(|state| (state.time().clock, state.journal().end().offset)).await?.value;

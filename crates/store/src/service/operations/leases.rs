@@ -3,8 +3,8 @@
 //! A client grants a lease with a TTL, attaches keys to it, and renews it regularly. When the lease
 //! expires or is revoked, the store deletes its keys.
 //!
-//! A lease's first renewal goes through the log and *opens* it. The leader serves further ones from
-//! its memory: see `renewals`.
+//! The first renewal of a lease goes through the log, and *opens* the lease. The leader serves
+//! later renewals from its memory: see `renewals`.
 
 use raftkv_log::internal::{command_format, is_disk_hung};
 use raftkv_log::{Failure, Rejection};
@@ -146,8 +146,8 @@ impl Session<'_> {
         .await
     }
 
-    /// Returns the time that an open lease has left. Returns `None` if the lease is not open, or if
-    /// a new leader is about to give it a full TTL.
+    /// Returns the remaining time of an open lease, according to the leader. Returns `None` if the
+    /// lease is not open, or if a new leader is about to give it a full TTL.
     async fn left_at_leader(&self, id: u64) -> Result<Option<u64>> {
         if !self.is_any_open(&[id]) {
             return Ok(self.now(None));
@@ -157,7 +157,7 @@ impl Session<'_> {
             // The lease was closed or revoked meanwhile.
             Ok(_) => self.wait_for(Consistency::Linearizable).await?,
             Err(Failure::Rejected(rejection)) => return Err(self.reject(Error::NotApplied(rejection))),
-            // This request changes nothing.
+            // This request changes nothing, so an unknown outcome can be reported as a rejection.
             Err(Failure::Unknown) => return Err(self.reject(Error::NotApplied(Rejection::NoLeader))),
         }
         Ok(self.now(None))
@@ -169,7 +169,7 @@ impl Session<'_> {
     }
 
     /// Returns the IDs of all leases that clients created, in the order in which they expire. An
-    /// open lease counts with its full TTL.
+    /// open lease is sorted as if its full TTL remained.
     pub async fn leases(&self) -> Result<Vec<u64>> {
         self.wait_for(Consistency::Linearizable).await?;
         self.read(move |guarded: Guarded<'_>, work_limit: &WorkLimit| {

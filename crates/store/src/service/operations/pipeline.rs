@@ -1,8 +1,9 @@
 //! Pipelines: operations that a client sends without waiting for their results.
 //!
-//! Each operation is linearizable, and they take effect in the order in which they were sent. All
-//! operations up to the last write share one envelope, so the store evaluates each read between
-//! its neighbors. The other reads are local, and share one read barrier.
+//! Each operation is linearizable, and the operations take effect in the order in which they were
+//! sent. All operations up to the last write share one envelope, so the store evaluates each of
+//! those reads at its place among the writes. The remaining reads run locally, and share one read
+//! barrier.
 //!
 //! For example, `GET a, SET b, GET b, SET c, GET c` takes one commit. The envelope has the first
 //! four commands, and its commit is the barrier for the fifth.
@@ -28,8 +29,9 @@ use crate::state::{Requirement, TxnResult};
 /// Size of a batch. A larger write is a batch of its own.
 const BATCH_BYTES_MAX: Threshold<u64> = Threshold { normal: 1 << 20, tiny: 150 };
 
-/// The commands in a long envelope. A few expensive commands can use up even its work limit, and
-/// all later ones are then proposed again. A small batch keeps that cheap.
+/// The maximum number of commands in a long envelope. A few expensive commands can use up even the
+/// higher work limit, and all later commands are then proposed again. A small batch keeps that
+/// retry cheap.
 const LONG_BATCH_COMMANDS_MAX: Threshold = Threshold { normal: 64, tiny: 1 };
 
 /// Why an operation in a pipeline failed.
@@ -71,7 +73,8 @@ pub struct Pipeline<'a> {
     /// Whether this member has applied every write that was acknowledged before the pipeline began.
     /// Only a read barrier or a command that went through the log proves that.
     is_caught_up: bool,
-    /// Whether this member has already tried to catch up because of a denial.
+    /// Whether this member has already tried to catch up after denying an operation. The denial may
+    /// have been due to stale permissions.
     has_current_permissions: bool,
     /// Set when the cluster is unavailable. Later operations fail immediately with this error,
     /// instead of waiting for a timeout each.
@@ -114,8 +117,8 @@ impl<'a> Pipeline<'a> {
 
     /// Returns the result of the oldest operation, or `None` if none is left.
     pub async fn next(&mut self) -> Option<Result<TxnResult, PipelineError>> {
-        // Each round finishes a write, catches up, fails the pipeline or switches to long
-        // envelopes.
+        // The loop ends, because each iteration finishes a write, catches up, fails the pipeline or
+        // switches to long envelopes.
         while self.will_write() {
             self.run_batch().await;
         }
@@ -137,7 +140,8 @@ impl<'a> Pipeline<'a> {
         }
         match self.queue.front() {
             Some(PendingOperation::Write(_)) => true,
-            // Joining a later write saves the round trip of a barrier.
+            // Sending the read in the batch of a later write saves the round trip of a read
+            // barrier.
             Some(PendingOperation::Read(_)) => !self.is_caught_up && self.batch_len() > 0,
             Some(PendingOperation::Done(_)) | None => false,
         }
@@ -153,7 +157,8 @@ impl<'a> Pipeline<'a> {
         if let Some(failure) = self.failure { Err(failure) } else { self.record(operation.await) }
     }
 
-    /// Like [`run`](Self::run), after the pipeline's read barrier. So a stale read is linearizable.
+    /// Like [`run`](Self::run), but first waits at the pipeline's read barrier. This makes a stale
+    /// read linearizable.
     pub async fn run_read<T>(&mut self, read: impl Future<Output = Result<T, Error>>) -> Result<T, PipelineError> {
         if self.failure.is_none() {
             let caught_up = self.catch_up().await;
@@ -295,16 +300,17 @@ impl<'a> Pipeline<'a> {
         self.store_results(&envelope, &accepted, proposed);
     }
 
-    /// Stores the final results of a batch in the queue. A write without one joins the next batch,
-    /// and a read without one runs locally.
+    /// Stores the final results of a batch in the queue. A write without a final result joins the
+    /// next batch, and a read without a final result runs locally.
     fn store_results(&mut self, envelope: &Envelope<'_>, accepted: &[Accepted<'_>], proposed: ProposalResult) {
         // A pipeline has only puts and transactions. Among those, only reads are `Space::Keeps`.
         let is_write = |nth: usize| envelope.commands[nth].space() != Space::Keeps;
         match proposed {
             Ok(applied) => {
                 self.is_caught_up = true;
-                // Only a deferred write switches to long envelopes, because the member proposes
-                // those of all connections one at a time.
+                // Switch to long envelopes only for a deferred write, and not for a read. Long
+                // envelopes are costly, because the member proposes only one at a time across all
+                // connections.
                 let first_deferred = applied.output.len();
                 if first_deferred < accepted.len() && is_write(first_deferred) {
                     self.is_long = true;

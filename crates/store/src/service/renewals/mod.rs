@@ -8,8 +8,9 @@
 //! 17 s   entry 9 *closes* it with that deadline, and it expires
 //! ```
 //!
-//! The leader only ever confirms renewals. If it has any doubt, it declines, and the client's
-//! member renews through the log. So only a committed entry ever says that a lease is gone.
+//! The leader can confirm a renewal, but never reports that a lease has expired. If the leader has
+//! any doubt, it declines the request, and the client's member renews the lease through the log. So
+//! only a committed entry can tell a client that its lease is gone.
 
 mod open_leases;
 mod unapplied;
@@ -34,7 +35,7 @@ use crate::state::{Requirement, State};
 use crate::state_machine::Store;
 
 /// A leader request about leases. The response has a number of milliseconds for each lease, or
-/// `None` if the leader declines. Both are part of the peer protocol.
+/// `None` if the leader declines. The request and the response are part of the peer protocol.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub enum LeaseRequest<'a> {
     /// Restarts the TTLs of open leases, and returns the TTLs.
@@ -57,7 +58,7 @@ impl LeaseRequest<'_> {
     }
 }
 
-/// Runs while this member is the leader of `term`.
+/// Serves renewals and closes leases while this member is the leader of `term`.
 pub async fn run(log: &Handle<Store>, term: u64) {
     let leader = Leader { log, term, open: Mutex::default() };
     tokio::join!(leader.serve(internal::leader_requests(log, term)), leader.close_leases());
@@ -79,13 +80,13 @@ impl Leader<'_> {
                 continue;
             };
             if let Some(millis) = self.with_leases(|state, open| answer(request, state, open, &unapplied)) {
-                // The client may have left.
+                // The client may have stopped waiting for the response.
                 reply.send(Ok(to_bytes(&millis))).ok();
             }
         }
     }
 
-    /// Logs the deadline of each lease whose renewals have stopped.
+    /// Closes each lease whose renewals have stopped, by proposing its deadline to the log.
     async fn close_leases(&self) {
         let mut timer = CheckTimer::new(self.log);
         loop {
@@ -103,7 +104,8 @@ impl Leader<'_> {
         }
     }
 
-    /// Sends an empty request the way that a renewal takes.
+    /// Sends an empty request along the same path as a renewal. If the request arrives, the leader
+    /// is able to serve renewals, and the renewal clock keeps advancing.
     async fn send_empty_request(&self) {
         let request = to_bytes(&LeaseRequest::TimeLeft { leases: Vec::new() });
         let outcome = internal::ask_leader(self.log, request).await;
@@ -114,7 +116,8 @@ impl Leader<'_> {
     }
 
     /// Brings the open leases up to date with the store, and runs `access`. Returns `None` unless
-    /// the store's last entry is of this term: any other term has its own openings.
+    /// the store's last applied entry is from this term, because a lease is open only for the term
+    /// in which it was opened.
     fn with_leases<T>(&self, access: impl FnOnce(&State, &mut OpenLeases) -> T) -> Option<T> {
         self.log.read_stale(|store| {
             let state = store.loaded().ok().filter(|state| state.time_term() == self.term)?;

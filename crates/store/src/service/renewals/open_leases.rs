@@ -1,8 +1,8 @@
 //! The deadlines of the open leases, in the leader's memory.
 //!
-//! They are on the *renewal clock*: the cluster's clock, without most of any time in which the
-//! leader could not serve renewals. The store's clock would not do, because it also skips a stall
-//! of the disks, and then catches up when the queued entries commit.
+//! The deadlines use the *renewal clock*. It follows the cluster's clock, but skips most of any
+//! period in which the leader could not serve renewals. The store's clock is not suitable, because
+//! it also stops during a disk stall, and then catches up when the queued entries commit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,23 +17,26 @@ use crate::command::Closing;
 use crate::state::State;
 
 /// The leader closes a lease at most this long after its last renewal. A new leader restarts the
-/// TTL of an open lease, so this bounds what an election adds to a long TTL.
+/// TTL of an open lease, so this limit bounds how much an election can extend a lease with a long
+/// TTL.
 const IDLE_MILLIS_MAX: Threshold<u64> = Threshold { normal: 30_000, tiny: 3000 };
 
-/// The leases that reach that limit within this time are closed together, which saves fsyncs.
+/// Leases that will reach `IDLE_MILLIS_MAX` within this time are closed early, together with a
+/// lease that is due. This saves fsyncs.
 const EARLY_MILLIS_MAX: u64 = 1000;
 
-/// The most leases in one command.
+/// The maximum number of leases that one command closes.
 const CLOSINGS_MAX: Threshold = Threshold { normal: 1000, tiny: 2 };
 
 /// The leases that were opened in this leader's term.
 #[derive(Default)]
 pub struct OpenLeases {
-    /// By ID. A lease that was closed or revoked stays until it is due.
+    /// The leases by ID. A lease that was closed or revoked stays in this map until it is due for
+    /// closing.
     leases: BTreeMap<u64, OpenLease>,
     /// [`OpenLease::close_at`] and the ID of each lease.
     closing_order: BTreeSet<(RenewalInstant, u64)>,
-    /// The index of the last entry whose openings are known here.
+    /// The index of the last entry whose opened leases have been added to `leases`.
     applied: u64,
     clock: RenewalClock,
 }
@@ -44,8 +47,8 @@ struct OpenLease {
     opening: u64,
     ttl_millis: u64,
     renewed_at: RenewalInstant,
-    /// When the leader first proposed to close it. That command may be in the log, so no later
-    /// renewal may rely on this memory.
+    /// When the leader first proposed to close the lease. That command may already be in the log,
+    /// so the leader must not renew the lease in memory afterwards.
     closing_since: Option<RenewalInstant>,
 }
 
@@ -64,14 +67,15 @@ impl OpenLease {
 #[derive(Debug, PartialEq)]
 pub enum Due {
     Closings(Vec<Closing>),
-    /// Send a request to itself. No client has, and the renewal clock needs one to go on.
+    /// Send an empty request to itself. No client has sent a request recently, and the renewal
+    /// clock needs requests to keep advancing.
     EmptyRequest,
-    /// Nothing, for this long or until the store changes.
+    /// Nothing is due for this long, or until the store changes.
     Later(Duration),
 }
 
 impl OpenLeases {
-    /// Sets the time, and takes in the leases that the store has opened since the last call.
+    /// Sets the time, and adds the leases that the store has opened since the last call.
     pub fn update(&mut self, state: &State, now: Timestamp) {
         // A leader that has just been deposed follows its successor's clock, which may be behind.
         self.clock.cluster_now = self.clock.cluster_now.max(ClusterInstant::of(now));
@@ -80,10 +84,12 @@ impl OpenLeases {
         }
         for (id, opening) in state.leases().opened_after(self.applied) {
             let lease = state.leases().get(id).expect("an open lease exists");
-            // The store's clock may skip time, but never adds any. So this errs on the late side.
+            // The store's clock may skip time, but never adds any. So this can only underestimate
+            // the lease's age, which makes the lease expire later.
             let opened_at = lease.deadline.before(lease.ttl_millis);
             let age_millis = state.time_at(now).clock.millis_since(opened_at);
-            // The leader may have renewed an earlier opening while this one waited for its commit.
+            // The lease may have been open already. The leader may then have renewed it in memory
+            // while the new entry waited for its commit.
             let previous = self.leases.get(&id).map(|previous| previous.renewed_at).unwrap_or_default();
             let renewed_at = self.clock.now().before(age_millis).max(previous);
             self.insert(id, OpenLease { opening, ttl_millis: lease.ttl_millis, renewed_at, closing_since: None });
@@ -96,7 +102,8 @@ impl OpenLeases {
         self.clock.note_request();
     }
 
-    /// Restarts the TTL of a lease, and returns it. Returns `None` if that needs the log.
+    /// Restarts the TTL of a lease, and returns the TTL. Returns `None` if the renewal must go
+    /// through the log.
     pub fn renew(&mut self, state: &State, id: u64) -> Option<u64> {
         let now = self.clock.now();
         let lease = self.get(state, id).filter(|lease| lease.closing_since.is_none() && now <= lease.close_at())?;
@@ -138,7 +145,8 @@ impl OpenLeases {
             let is_due = close_at < now || lease.renewed_at.after(IDLE_MILLIS_MAX.get()) < horizon;
             if is_due && state.leases().opening(id) == Some(lease.opening) {
                 count_reached("leases: the leader closes a lease");
-                // A log that rejects this command rejects the lease's renewals, too.
+                // If the log does not accept this command, it does not accept the lease's renewals
+                // either. The client is not at fault, so the deadline is extended by that outage.
                 let outage_millis =
                     now.millis_since(*lease.closing_since.get_or_insert(now)).saturating_sub(GAP_MILLIS_MAX);
                 let deadline = self.clock.cluster_instant_at(lease.deadline().after(outage_millis));
@@ -161,8 +169,9 @@ impl OpenLeases {
     }
 }
 
-/// Advances by at most [`GAP_MILLIS_MAX`] between two requests, as the store's clock does between
-/// two entries. After a longer gap, the leader had no quorum or its store was stalled.
+/// A clock that advances by at most [`GAP_MILLIS_MAX`] between two requests, as the store's clock
+/// does between two entries. A longer gap means that the leader had no quorum, or that its store
+/// was stalled.
 #[derive(Default)]
 struct RenewalClock {
     cluster_now: ClusterInstant,
@@ -176,7 +185,7 @@ impl RenewalClock {
         self.at_last_request.after(self.cluster_now.counted_millis_since(self.last_request))
     }
 
-    /// Converts an instant by the distance that the two clocks have now.
+    /// Converts an instant to the cluster's clock, using the current offset between the two clocks.
     fn cluster_instant_at(&self, instant: RenewalInstant) -> ClusterInstant {
         let skipped_millis = self.cluster_now.0 - self.now().0;
         ClusterInstant(instant.after(skipped_millis).0)

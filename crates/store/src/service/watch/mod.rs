@@ -7,12 +7,12 @@
 //! changes `b` and revision 8 changes `a`. The dispatcher reads both and wakes the watcher for
 //! revision 8, where it continues in the history.
 //!
-//! The history is limited. Changes that it drops while a watcher still needs them stay in the
+//! The history has a size limit. Changes that it drops while a watcher still needs them move to the
 //! *backlog*. The backlog may take half of the client memory budget, and is charged to the slowest
 //! watcher.
 //!
-//! Changes that are in neither place form a *gap*. A watcher skips a gap if the store can prove
-//! that its keys did not change there, and fails otherwise.
+//! Changes that are in neither the history nor the backlog form a *gap*. A watcher skips a gap if
+//! the store can prove that the watched keys did not change in it. Otherwise the watcher fails.
 
 mod pacer;
 
@@ -112,7 +112,8 @@ pub struct Events {
 #[derive(Debug, Default)]
 pub struct Watchers {
     interests: Preemptible<Mutex<Interests>>,
-    /// Wakes the dispatcher for the first watcher. Without watchers, writes do not wake it.
+    /// Wakes the dispatcher when the first watcher is added. While there are no watchers, writes do
+    /// not wake the dispatcher.
     arrived: Preemptible<Notify>,
     canceled: AtomicU64,
     pacer: Arc<Pacer>,
@@ -151,8 +152,8 @@ struct Slowest {
 /// Wakes one watcher.
 #[derive(Debug)]
 struct Signal {
-    /// Set by the dispatcher: the first revision that concerns the watcher and that it may not have
-    /// read, or 0 if there is none.
+    /// Set by the dispatcher: the first revision that affects the watcher, and that the watcher may
+    /// not have read. It is 0 if there is no such revision.
     revision: AtomicU64,
     waker: Preemptible<AtomicWaker>,
     /// Set by the watcher: the revision that it reads next, or 0 if it is caught up.
@@ -267,7 +268,8 @@ impl Interests {
 
     /// Wakes the watchers that `changes` concern. Each change is a key with its revision.
     ///
-    /// A watcher gets the revision of its first match, or an earlier one, and reads on from there.
+    /// Each watcher is given the revision of its first matching change, or an earlier revision, and
+    /// continues reading from there.
     fn wake(&self, changes: &[(Vec<u8>, u64)]) {
         let mut visited_prefixes = BTreeSet::new();
         let changed_keys = LazyCell::new(|| BTreeSet::from_iter(changes.iter().map(|(key, _)| &key[..])));
@@ -291,8 +293,9 @@ impl Interests {
                     continue;
                 }
                 for id in ids {
-                    // A span covers only a part of its prefix. The prefix is visited only once, so
-                    // the span is compared with the other changes now, too.
+                    // A span covers only a part of its prefix, so it may not contain this key. Each
+                    // prefix is visited only once, so also compare the span with all other changes
+                    // now.
                     let Interest { keys, signal } = &self.watchers[id];
                     if keys.contains(key) || has_any_change(keys) {
                         signal.wake(*revision);
@@ -347,8 +350,8 @@ fn dispatch_some(log: &Handle<Store>, watchers: &Watchers) -> bool {
     let has_auth_changed = interests.auth_version != auth_version;
     interests.auth_version = auth_version;
     if has_auth_changed || scan == ScanEnd::Gap {
-        // Each watcher checks whether it is still permitted, and whether missing changes concern
-        // it.
+        // Wake all watchers, so that each checks whether it still has permission, and whether the
+        // missing changes affect it.
         interests.wake_all(from.revision);
     }
     if scan == ScanEnd::Gap {
@@ -429,7 +432,8 @@ pub async fn release_backlog(log: &Handle<Store>, watchers: &Watchers) {
     let mut checked_revision = 0;
     let mut timer = CheckTimer::new(log);
     loop {
-        // Only a write starts a backlog, but watchers read it at any time.
+        // Only a write can start a backlog, so an empty backlog needs no frequent checks. Watchers
+        // can read a backlog at any time, so poll while one exists.
         if log.read_stale(|store| store.backlog.bytes()) == 0 {
             timer.due().await;
         } else {
@@ -491,8 +495,8 @@ pub struct Watcher {
     is_caught_up: bool,
     /// The last read found the member loading a snapshot.
     was_loading: bool,
-    /// The watcher starts below an *explicit* compaction: one that a client has asked for, unlike
-    /// those that the history's limit causes.
+    /// Whether the watcher starts below an *explicit* compaction. That is a compaction that a
+    /// client has requested, as opposed to one caused by the history's size limit.
     starts_compacted: bool,
     gap: Option<RevisionGap>,
     _charge: Charge,
@@ -700,7 +704,7 @@ impl Watcher {
     }
 
     /// Skips to `next`, which another watcher of the same keys has reached from this position.
-    /// The events in between take `bytes`.
+    /// `bytes` is the size of the events in between.
     pub fn follow(&mut self, next: WatchPosition, bytes: usize) -> Result<(), ApplyError> {
         self.check_start()?;
         let newest = self.log.read_stale(|store| {

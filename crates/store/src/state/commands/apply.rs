@@ -12,16 +12,17 @@
 //!
 //! # The history's limit
 //!
-//! While the history exceeds its limit, it drops its oldest chunks. All members must do that at the
-//! same step, so one rule decides: **a small chunk is dropped at once, and a large chunk at the
-//! start of the next entry that has an envelope.**
+//! While the history exceeds its size limit, the store drops the oldest chunks. All members must
+//! drop a chunk at the same step, so they follow one rule: **a small chunk is dropped immediately,
+//! and a large chunk at the start of the next entry that has an envelope.**
 //!
 //! A chunk is large if it has more than [`FREED_INLINE_CHANGES_MAX`] changes, as after a mass
-//! deletion. Freeing it would block the readers. So it makes that next entry
-//! [slow](super::slow_entries), and the log applies the entry to a copy of the state.
+//! deletion. Freeing a large chunk would block the readers. So the entry that drops it counts as
+//! [slow](super::slow_entries), and the log applies that entry to a copy of the state.
 //!
-//! "At once" means after each entry, and also before each transaction. Many transactions may share
-//! an entry, and each may copy values into the history.
+//! "Immediately" means after each entry, and also before each transaction. The second check is
+//! needed because many transactions may share an entry, and each of them may copy values into the
+//! history.
 
 use raftkv_base::rare_paths::count_reached;
 use raftkv_log::{Entry, LogPosition, Space};
@@ -69,15 +70,16 @@ impl State {
 
     /// Runs the commands of an envelope in order.
     ///
-    /// A command that exceeds the work limit is *deferred*: it and the commands after it change
-    /// nothing and have no result. Their member retries them, and a deferred write then gets a
-    /// long envelope, which has a higher limit.
+    /// A command that exceeds the work limit is *deferred*. That command and the commands after it
+    /// change nothing and have no result. The member that proposed them retries them, and puts a
+    /// deferred write in a long envelope, which has a higher limit.
     pub(crate) fn apply(&mut self, position: LogPosition, envelope: &Envelope<'_>, observer: &dyn Observer) -> Results {
         let Envelope { identity, idempotency_key, is_long, ref commands } = *envelope;
         let identity = identity.unwrap_or(Identity::ANONYMOUS);
         let work_limit = &WorkLimit::new(Cost::limit_of(envelope));
         let context = EnvelopeContext { position, identity, idempotency_key, work_limit, observer };
-        // An entry expires only a limited number of keys, but no command may see an overdue one.
+        // An entry expires only a limited number of keys, but a command must never see an overdue
+        // key. So first expire the keys that this envelope names.
         self.expire_named(envelope);
 
         let mut results = Results::new();
@@ -87,8 +89,8 @@ impl State {
             let has_largest_limit = is_long && results.is_empty();
             match self.apply_command(context, command) {
                 CommandResult { result: Err(error), .. } if error.exceeds_work_limit() && !has_largest_limit => break,
-                // The later scripts have seen the writes of the failed script, so they must not
-                // run.
+                // The later scripts in this envelope have seen the writes of the failed script, so
+                // they must not be applied.
                 result if matches!(command, Command::Script(_)) && !result.has_succeeded() => {
                     results.push(result);
                     break;
@@ -118,8 +120,8 @@ impl State {
     fn apply_command(&mut self, context: EnvelopeContext<'_>, command: &Command<'_>) -> CommandResult {
         let result = match (self.authorize_command(context.identity, command), context.idempotency_key) {
             (Err(denial), _) => Err(denial.into()),
-            // A user that may write nothing must not use up the space for stored results.
-            // Its idempotency key is ignored.
+            // A user without any write permission must not use up the space for stored results. So
+            // the store ignores such a user's idempotency key.
             (Ok(()), Some(key)) if self.authorize(context.identity, Requirement::Writer).is_ok() => {
                 return self.run_once(context, key, command);
             }
@@ -130,7 +132,7 @@ impl State {
 
     /// Checks a client's permissions for a command.
     fn authorize_command(&self, identity: Identity<'_>, command: &Command<'_>) -> Result<(), Denial> {
-        // Members send these in their own name.
+        // Members send these commands on their own behalf, so they need no client's permissions.
         if matches!(
             command,
             Command::Settings { .. } | Command::RenewTokens(_) | Command::RecordBackup { .. } | Command::CloseLeases(_)
@@ -163,7 +165,7 @@ impl State {
 
     /// Runs a command, and records its origin in the history and its effects in the journal.
     fn run_recorded(&mut self, context: EnvelopeContext<'_>, command: &Command<'_>) -> Result<Output, ApplyError> {
-        // Without authentication, the name is unverified.
+        // Without authentication, the user name is unverified, so it is not recorded.
         let user = if self.auth.is_enabled() { context.identity.user } else { "" };
         let old_revision = self.revision;
         let old_auth_version = self.auth.version;
@@ -196,7 +198,8 @@ impl State {
             }
             Command::Txn(_) | Command::Script(_) => {
                 self.drop_small_excess_chunks(observer);
-                // A script's TTLs start when it ran, which was before this entry.
+                // A script's TTLs start at the time when the script ran, which was before this
+                // entry.
                 let now = if let Command::Script(script) = command {
                     self.time_back_at(script.log_time)
                 } else {
@@ -258,10 +261,10 @@ impl State {
         }
     }
 
-    /// Restarts the TTL of a lease, and returns it if the lease exists.
+    /// Restarts the TTL of a lease. Returns the TTL, or `None` if the lease does not exist.
     fn renew(&mut self, position: LogPosition, lease: u64, opens: bool) -> Option<u64> {
-        // The leader may have renewed an open lease in its memory since it has appended this entry.
-        // So only the leader can tell its deadline, and it must stay open.
+        // An open lease must stay open. The leader may have renewed the lease in memory after
+        // appending this entry, so only the leader knows the real deadline.
         let opens = opens || self.leases.opening(lease).is_some();
         let ttl_millis = self.leases.renew(lease, self.clock, position.term)?;
         if opens {
@@ -292,7 +295,7 @@ impl State {
             draft.delete(&KeyRange::One(key[..].into()));
         }
         draft.commit();
-        // The lease of a single key ends with the key.
+        // A lease that belongs to a single key was already removed with that key.
         if self.leases.get(lease).is_some() {
             self.leases.remove(lease);
         }

@@ -1,7 +1,7 @@
 //! The store's clock, and what expires with it. See `docs/design/store/time.md`.
 //!
-//! Each entry with commands carries the leader's time. It first advances the clock and expires what
-//! is overdue, and then runs its commands. For example:
+//! Each entry with commands carries the leader's time. To apply an entry, the store first advances
+//! the clock and expires what is overdue, and then runs the entry's commands. For example:
 //!
 //! ```text
 //! entry 7, at 100.000 s   writes a key with a TTL of 5 s
@@ -9,9 +9,9 @@
 //! entry 9, at 105.001 s   a clock entry, because no client writes: the first key expires
 //! ```
 //!
-//! A *clock entry* has no commands. The *cluster's time* is the time in the entries. The
-//! *store's time* follows it, but skips most of an outage while leases exist, because clients
-//! cannot renew their leases then. All deadlines refer to the store's time.
+//! A *clock entry* has no commands. The *cluster's time* is the time in the entries. The *store's
+//! time* follows the cluster's time, but skips most of an outage while leases exist, because
+//! clients cannot renew their leases during an outage. All deadlines refer to the store's time.
 
 use raftkv_base::rare_paths::{ReplicatedThreshold, count_reached};
 use raftkv_log::{Entry, Timestamp};
@@ -24,15 +24,16 @@ use crate::state::State;
 use crate::state::history::Author;
 use crate::state::journal::JournalRecord;
 
-/// An entry stops expiring leases after this many keys or empty leases, because its commands wait
-/// meanwhile. The same limit applies to stored results, and to tokens.
+/// An entry stops expiring leases after this many keys or empty leases, because the entry's
+/// commands have to wait for the expiry. The same limit applies to stored results, and to tokens.
 pub const EXPIRED_MAX: ReplicatedThreshold = ReplicatedThreshold { normal: 1000, tiny: 1 };
 
 /// After an unplanned election, clients find the new leader within this time. So the election
 /// extends the leases by a *grace period*: this time, plus the gap since the last entry.
 const GRACE_MILLIS: u64 = 5000;
 
-/// Returns the store's time for the `next` entry, if it showed `clock` at the `last`.
+/// Returns the store's time at the cluster time `next`, given that the store's clock showed `clock`
+/// at the cluster time `last`.
 pub fn time_at(clock: StoreInstant, last: Timestamp, next: Timestamp, has_leases: bool) -> StoreTime {
     let next = last.advance_to(next);
     let (from, to) = (ClusterInstant::of(last), ClusterInstant::of(next));
@@ -46,13 +47,13 @@ impl State {
         StoreTime { clock: self.clock, unix_millis: self.log_time.unix_millis }
     }
 
-    /// Returns the cluster's time as of the last entry. Unlike [`State::time`], its clock includes
-    /// the gaps that did not count.
+    /// Returns the cluster's time as of the last entry. Unlike [`State::time`], it includes the
+    /// outages that the store's clock has skipped.
     pub fn log_time(&self) -> Timestamp {
         self.log_time
     }
 
-    /// Returns the store's time for an entry with this time of the cluster.
+    /// Returns the store's time for an entry with the cluster time `log_time`.
     pub fn time_at(&self, log_time: Timestamp) -> StoreTime {
         time_at(self.clock, self.log_time, log_time, !self.leases.is_empty())
     }
@@ -60,14 +61,16 @@ impl State {
     /// Converts a cluster time from before the last entry to the store's time. A script's TTLs
     /// start at such a time, because the script ran before its entry was written.
     ///
-    /// This counts back from the last entry, so a TTL has lost exactly the time that has passed
-    /// since. [`State::time_at`] on the script's copy of the state could return too early a time:
-    /// it may skip part of a gap that later entries have filled.
+    /// The conversion counts back from the last entry, so a TTL is reduced by exactly the time that
+    /// has passed since the script ran. Calling [`State::time_at`] on the script's copy of the
+    /// state could return a time that is too early, because it may skip part of a gap that later
+    /// entries have filled.
     pub(crate) fn time_back_at(&self, log_time: Timestamp) -> StoreTime {
         StoreTime { clock: self.clock_back_at(ClusterInstant::of(log_time)), unix_millis: log_time.unix_millis }
     }
 
-    /// Converts an instant by the distance that the two clocks have at the last entry.
+    /// Converts an instant to the store's clock, using the offset between the two clocks at the
+    /// last entry.
     pub(crate) fn clock_back_at(&self, instant: ClusterInstant) -> StoreInstant {
         let skipped_millis = self.log_time.clock_millis - self.clock.0;
         StoreInstant(instant.before(skipped_millis).0)
@@ -94,7 +97,8 @@ impl State {
         let leases = self.leases.deadlines();
         let all = [leases, self.stored_results.deadlines(), self.auth.tokens.deadlines()];
         let Some(earliest) = all.iter().filter_map(|deadlines| deadlines.first()).min() else {
-            // An open lease has no deadline here, but the clock must go on.
+            // An open lease has no deadline in the state, but it still needs clock entries. Without
+            // them, the store's clock would treat the gap as an outage.
             return (!self.leases.is_empty()).then_some(now.after(ENTRY_INTERVAL_MILLIS_MAX));
         };
         if earliest < now {
@@ -113,10 +117,11 @@ impl State {
         // A planned election is a leadership transfer with no other term in between.
         let is_planned = entry.is_transferred() && entry.position.term == self.time_term + 1;
         if entry.position.term > self.time_term && !is_planned {
-            // Since its last entry, the previous leader may have been without a quorum.
+            // The previous leader may have lacked a quorum since its last entry, so the grace
+            // period includes the gap since that entry.
             let grace_millis = GRACE_MILLIS + GAP_MILLIS_MAX.min(now.millis_since(self.clock));
             self.leases.on_election(entry.position.term, grace_millis as u32);
-            // A full TTL from now already makes up for that gap.
+            // The open leases get a full TTL from now, which already makes up for that gap.
             self.leases.close_all(now.after(GRACE_MILLIS), grace_millis as u32);
         } else if entry.position.term > self.time_term {
             self.leases.close_all(now, 0);
@@ -128,7 +133,8 @@ impl State {
         }
         let log_time = self.log_time.advance_to(log_time);
         if log_time.unix_millis < self.log_time.unix_millis {
-            // The leader has set Unix time back. A point-in-time restore must know where.
+            // The leader has set Unix time back. A point-in-time restore must know at which entry
+            // that happened.
             self.journal.step_back = (entry.position.index, log_time.unix_millis);
         }
         self.clock = now;
@@ -162,7 +168,7 @@ impl State {
         if leases.len() > keys_max {
             count_reached("expiry: a large range expires all overdue leases");
             // Each command would have to search the large range again. Expiring all overdue leases
-            // is work that is done only once.
+            // is cheaper, because that work is done only once.
             return self.expire_leases(usize::MAX);
         }
 
@@ -170,7 +176,8 @@ impl State {
             command.add_named_leases(&mut leases);
         }
         for lease in leases {
-            // The first round may only add a grace period, which may have passed as well.
+            // The first iteration may only add a grace period. If that period has also passed, a
+            // second iteration ends the lease.
             while self.leases.is_due(lease, self.clock) {
                 count_reached("expiry: a command names an overdue lease");
                 self.expire_lease(lease);
@@ -191,7 +198,7 @@ impl State {
         while keys < keys_max
             && let Some(lease) = self.leases.first_overdue(self.clock)
         {
-            // A lease without keys takes time, too.
+            // A lease without keys counts as one key, because expiring it also takes time.
             keys += self.expire_lease(lease).max(1);
         }
     }

@@ -5,12 +5,12 @@
 //!
 //! An entry is slow in these cases:
 //!
-//! 1. It changes more than [`KEYS_MAX`] keys and leases, including those that expire before it,
-//!    and the open leases that the first entry of a term closes.
+//! 1. It changes more than [`KEYS_MAX`] keys and leases. This includes those that expire before the
+//!    entry, and the open leases that the first entry of a term closes.
 //! 2. One of its commands has already exceeded the ordinary work limit. The member has then
 //!    proposed it again with a higher limit, in an envelope that has `is_long` set.
-//! 3. It must first free a large chunk of the history. If an entry pushes a mass deletion out of
-//!    the history, it leaves that work to the next one, as [`apply`](super::apply) describes.
+//! 3. It must first free a large chunk of the history. An entry that pushes a mass deletion out of
+//!    the history leaves that work to the next entry, as [`apply`](super::apply) describes.
 
 use raftkv_base::rare_paths::Threshold;
 use raftkv_log::Timestamp;
@@ -18,7 +18,8 @@ use raftkv_log::Timestamp;
 use crate::command::{Command, Envelope};
 use crate::state::State;
 
-/// An entry that changes more keys is slow. This many take about a millisecond.
+/// An entry that changes more keys than this is slow. Changing this many keys takes about a
+/// millisecond.
 const KEYS_MAX: Threshold = Threshold { normal: 500, tiny: 2 };
 
 impl State {
@@ -28,7 +29,8 @@ impl State {
         let affected: usize = commands.map(|command| self.affected(command)).sum();
         let changes_many_keys = self.expiring(log_time) + affected > KEYS_MAX.get();
         let has_higher_work_limit = envelopes.iter().any(|envelope| envelope.is_long);
-        // The last entry has dropped the small chunks, so only a large one can still be in excess.
+        // The previous entry has dropped the small chunks. So if the history is still over its
+        // limit, the next chunk to drop is large.
         let frees_large_chunk = self.must_drop_changes();
         // A new term closes all open leases.
         let closes_many_leases = term > self.time_term && self.leases.open_count() > KEYS_MAX.get();
@@ -50,7 +52,7 @@ impl State {
         match *command {
             // Plain puts are fast, and an entry has at most a few thousand.
             Command::Put { .. } => 0,
-            // One change may concern all users, or all their tokens.
+            // A single change may affect all users, or all their tokens.
             Command::Auth(_) => self.auth.users.len() + self.auth.tokens.len(),
             // A lease that is closed after its deadline expires at once.
             Command::CloseLeases(ref closings) => {

@@ -4,13 +4,14 @@
 //! and every other client waits until all older keys are deleted. A key's value describes its
 //! client. An election is a lock whose values are the candidates' proposals.
 //!
-//! All calls with the same lease share one key, for example an abandoned call and its retry through
-//! another member. Two rules keep the cleanup of one call from deleting a lock that another has
-//! won:
+//! All calls with the same lease share one key. An example is an abandoned call and its retry
+//! through another member. Two rules keep the cleanup of one call from deleting a lock that another
+//! call has acquired:
 //!
-//! - A call deletes the key only if the last write is its own, and the key did not hold the lock
-//!   before.
-//! - A call succeeds only if no other call can still delete the key. If in doubt, it rewrites it.
+//! - A call deletes the key only if that call made the last write to the key, and the key did not
+//!   already hold the lock.
+//! - A call succeeds only if no other call can still delete the key. If the call cannot be sure, it
+//!   rewrites the key, so that its own write is the last.
 //!
 //! A *poll* is a call that waits for a limited time, and leaves its key in the queue. A repeated
 //! poll only reads, so a client can wait for days without adding to the history.
@@ -34,7 +35,8 @@ const DEFAULT_TTL_MILLIS: u64 = 60_000;
 /// Delay between attempts to delete the key of an abandoned call.
 const CLEANUP_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Size of [`PollWrites`]. Forgetting a revision only makes a later poll rewrite its key once.
+/// The capacity of [`PollWrites`]. Forgetting a revision is harmless: a later poll just rewrites
+/// its key once.
 const POLL_WRITES_MAX: usize = 4096;
 
 /// A client's key in the queue of a lock.
@@ -44,7 +46,7 @@ pub struct LockKey {
     pub key: Bytes,
     /// Distinguishes the key from an earlier or later one with the same name.
     pub create_revision: u64,
-    /// The lease of that key. The lock is released when it ends.
+    /// The lease of the key. The lock is released when the lease ends.
     pub lease: u64,
 }
 
@@ -61,9 +63,10 @@ impl Session<'_> {
     /// Like [`Session::lock`], but returns `None` if other clients are still ahead after `wait`.
     /// The lease must exist.
     ///
-    /// Unless `wait` is zero, the caller then stays in the queue, so that it can poll. It leaves
-    /// with [`Session::leave_queue`], or when its lease ends. If another request deletes its key
-    /// during the wait, the result is `None`, too, and the next poll joins the queue at the back.
+    /// Unless `wait` is zero, the caller then stays in the queue, so that it can poll. The caller
+    /// leaves the queue with [`Session::leave_queue`], or when its lease ends. If another request
+    /// deletes the caller's key during the wait, the result is also `None`, and the next poll joins
+    /// the back of the queue.
     pub async fn try_lock(&self, name: &[u8], lease: u64, value: Bytes, wait: Duration) -> Result<Option<LockKey>> {
         let key = queue_key(name, lease);
         self.authorize(Requirement::Write(&KeyRange::One(key[..].into()))).await?;
@@ -87,7 +90,8 @@ impl Session<'_> {
             Err(error) if matches!(error.value, Error::Apply(ApplyError::LeaseNotFound(_))) => {
                 self.not_acquired(lease).await?
             }
-            // A read has failed, but the key stays in the queue.
+            // A read has failed, but the key stays in the queue. So the call must not report that
+            // nothing was applied.
             Err(error) if matches!(error.value, Error::NotApplied(_)) => return Err(error.map(|_| Error::Unknown)),
             held => held?,
         };
@@ -109,12 +113,14 @@ impl Session<'_> {
 
     /// Releases the lock that a lease holds or waits for.
     ///
-    /// All calls for this lock and lease with one `idempotency_key` count once. Without a key, a
-    /// delayed call also releases a lock that the lease has acquired again since.
+    /// Calls for this lock and lease with the same `idempotency_key` take effect only once. Without
+    /// an idempotency key, a delayed call also releases a lock that the lease has since acquired
+    /// again.
     pub async fn leave_queue(&self, name: &[u8], lease: u64, idempotency_key: Option<&[u8]>) -> Result<()> {
         let key = queue_key(name, lease);
-        // Version 0.4 ignored the idempotency key, so a client may also use it for other requests.
-        // Their results cannot collide with this one, because a client's key has no space.
+        // Scope the idempotency key to this lock and lease. Version 0.4 ignored the idempotency key
+        // here, so a client may also use it for other requests. Their stored results cannot collide
+        // with this one, because a client's idempotency key never contains a space.
         let scoped = idempotency_key.map(|id| [id, format!(" {:x}", xxh3_64(&key)).as_bytes()].concat());
         let then = vec![Op::Delete { keys: KeyRange::One(key[..].into()), prev: false }];
         let block = Block { when: Vec::new(), then, or_else: Vec::new() };
@@ -134,8 +140,8 @@ impl Session<'_> {
         revisions.modify == revisions.create && !self.service.poll_writes.contains(revisions.modify)
     }
 
-    /// Returns whether the call that wrote a key last is known to keep it: the call was a poll, or
-    /// the key already held the lock.
+    /// Returns whether the call that last wrote a key is known not to delete it. That is the case
+    /// if the call was a poll, or if the key already held the lock.
     async fn is_kept(&self, name: &[u8], revisions: Revisions) -> Result<bool> {
         if self.service.poll_writes.contains(revisions.modify) {
             return Ok(self.now(true));
@@ -160,7 +166,8 @@ impl Session<'_> {
         is_poll: bool,
     ) -> std::result::Result<LockWaiter, Revisioned<Error>> {
         let enqueuing = LockWaiter::enqueue(self.service.clone(), self.caller.clone(), name.to_vec(), lease, value);
-        // The task completes the write even if this future is dropped, and then drops the waiter.
+        // The task completes the write even if this future is dropped. It then drops the waiter,
+        // which cleans up the key.
         let enqueued = tokio::spawn(async move {
             let mut waiter = enqueuing.await?;
             if is_poll && let Some(revision) = waiter.cleanup_revision.take() {
@@ -238,8 +245,8 @@ impl Session<'_> {
         self.first(holder_query(name)).await
     }
 
-    /// Returns the key that blocks the lock `name` without being a client's key, as far as this
-    /// member knows. Such a key may never go away.
+    /// Returns the key that holds the lock `name`, if it is not a regular queue key of the form
+    /// `name/<lease ID>`. Such a key may block the lock forever. The read may be stale.
     pub async fn foreign_holder(&self, name: &[u8]) -> Result<Option<KeyEntry>> {
         let is_foreign = |holder: &KeyEntry| holder.key != queue_key(name, holder.found.revisions.lease);
         let found = self.range(holder_query(name), Consistency::Stale).await?;
@@ -296,8 +303,8 @@ impl Session<'_> {
     }
 }
 
-/// The latest revisions at which polls through this member have written their keys. The store does
-/// not record what kind of call wrote a key.
+/// The latest revisions at which polls through this member have written their keys. The member
+/// tracks them itself, because the store does not record what kind of call wrote a key.
 #[derive(Default)]
 pub(crate) struct PollWrites(Mutex<BTreeSet<u64>>);
 
@@ -321,8 +328,9 @@ struct LockWaiter {
     service: Service,
     caller: Caller,
     key: LockKey,
-    /// The revision at which this call wrote the key. A retry writes it again, possibly through
-    /// another member, and the cleanup of this call then leaves it alone.
+    /// The revision at which this call wrote the key. A retry writes the key again, possibly
+    /// through another member. The revision then no longer matches, so this call's cleanup keeps
+    /// the key.
     ///
     /// `None` if the key stays when this call ends: the call is a poll, or a client may have been
     /// told that it holds the lock.
@@ -372,8 +380,8 @@ impl Drop for LockWaiter {
         let key = self.key.key.clone();
         let is_unchanged = Some(Operand::ModRevision(revision));
         tokio::spawn(async move {
-            // The cluster may have no leader at the moment. Without the permission, the key stays
-            // until its lease expires.
+            // Retry, because the cluster may have no leader at the moment. If the user has lost the
+            // permission, give up: the key then stays until its lease expires.
             while let Err(error) = service.session(&caller).delete_if(&key, is_unchanged.clone()).await {
                 if matches!(error.value, Error::NotApplied(Rejection::Stopping) | Error::Apply(ApplyError::Denied(_))) {
                     break;

@@ -1,7 +1,7 @@
 //! Scripts: code that reads keys and then decides what to write, as one atomic step.
 //!
-//! A script runs as an optimistic transaction on a [`TxnContext`], and runs again if a key that it
-//! has read changes before the commit. See `docs/design/front-end/scripts.md`.
+//! A script runs as an optimistic transaction on a [`TxnContext`]. If a key that the script has
+//! read changes before the commit, the script runs again. See `docs/design/front-end/scripts.md`.
 //!
 //! - A *job* holds the scripts that one connection has submitted.
 //! - A *queue* holds the waiting jobs of one user in one lane.
@@ -34,7 +34,8 @@ use crate::service::{Error, Session};
 const FAST_THREADS_MAX: usize = 4;
 const SLOW_THREADS_MAX: usize = 2;
 
-/// The scripts that wait on this member. A connection has at most one job, which bounds the queues.
+/// The scripts that wait to run on this member. The queues are bounded, because each connection has
+/// at most one job.
 pub(crate) struct ScriptScheduler {
     /// The newly submitted jobs, by queue. Each entry has a task that takes these jobs and runs
     /// them. The task removes the entry when it has no work left.
@@ -54,9 +55,9 @@ impl ScriptScheduler {
 }
 
 impl Session<'_> {
-    /// Runs the scripts with the numbers `0..count` in order. Returns the results of only a prefix
-    /// of them, but at least one. The rest have not been applied, and the caller submits them
-    /// again.
+    /// Runs the scripts with the numbers `0..count` in order. May return results for only the first
+    /// few scripts, but always for at least one. The remaining scripts have not been applied, and
+    /// the caller must submit them again.
     ///
     /// `script` may run many times for one number, and only its last output counts. The member must
     /// have passed a read barrier since the scripts arrived.

@@ -23,10 +23,10 @@ use crate::service::{Caller, Error, QUEUE_TIMEOUT, Requirement, Service, Session
 use crate::state::State;
 use crate::state_machine::Loading;
 
-/// A batch that takes this long has a script that cannot be interrupted.
+/// A batch that takes longer than this counts as stuck: it has a script that cannot be interrupted.
 const STUCK_AFTER: Duration = Duration::from_secs(5);
 
-/// A claim lasts this long, plus the time of a few attempts.
+/// A claim lasts this long, plus the duration of `CLAIMED_ATTEMPTS` attempts.
 const CLAIM_TIMEOUT_MIN: Duration = Duration::from_millis(250);
 const CLAIMED_ATTEMPTS: u32 = 4;
 
@@ -77,8 +77,9 @@ impl ScriptQueue {
             let Uncommitted { scripts, owners } = self.run_batch(&caller).await;
             let has_waited = may_wait && service.claims.wait(&scripts, Some(self.claim_id)).await;
             if has_waited {
-                // Another queue has claimed keys that this batch writes, so the batch is stale now.
-                // It runs again, and then commits without waiting, so it cannot starve.
+                // Another queue has claimed keys that this batch writes, so the batch is stale
+                // after the wait. The batch runs again, and then commits without waiting, so that
+                // it cannot starve.
                 count_reached("script: a batch has waited for a claim");
                 may_wait = false;
                 continue;
@@ -91,7 +92,7 @@ impl ScriptQueue {
             may_wait = true;
             last_caller = Some(caller);
         }
-        // A client may have left after a conflict.
+        // Release any remaining claim. The last client may have disconnected after a conflict.
         if let Some(caller) = last_caller {
             self.release_claim(service.session(&caller)).await;
         }
@@ -118,7 +119,8 @@ impl ScriptQueue {
     /// identity. Returns no scripts if the batch could not run.
     async fn run_batch(&mut self, caller: &Caller) -> Uncommitted {
         let is_of_caller = |job: &Job| job.caller.identity() == caller.identity();
-        // Move them to the front, so that a job has the same position in the batch and in the queue.
+        // Move the caller's jobs to the front, so that a job has the same position in the batch and
+        // in the queue.
         self.jobs.sort_by_key(|job| !is_of_caller(job));
         let jobs = self.jobs.iter().take_while(|job| is_of_caller(job));
         let submissions = Vec::from_iter(jobs.map(Job::pending_scripts));
@@ -167,7 +169,8 @@ impl ScriptQueue {
             for ScriptEffects { mut script, has_read_overdue_key, .. } in effects {
                 let is_read_only = script.block.then.is_empty();
                 // A script sees the writes of earlier scripts, and the expiry of an overdue key,
-                // before they are committed.
+                // before those are committed. A read-only script that may have seen either must
+                // also wait for the commit.
                 let may_have_read_uncommitted = !uncommitted.scripts.is_empty() || has_read_overdue_key;
                 if is_read_only && !may_have_read_uncommitted {
                     self.jobs[position].record(Ok(()));
@@ -183,8 +186,8 @@ impl ScriptQueue {
         uncommitted
     }
 
-    /// Waits for a batch. If it is stuck, this queue rejects its scripts until the thread returns.
-    /// So it never takes a second thread.
+    /// Waits for a batch. If the batch is stuck, this queue rejects all its scripts until the
+    /// thread returns. So a queue never occupies a second thread.
     async fn unless_stuck<T>(&mut self, batch: impl Future<Output = T>) -> Option<T> {
         let mut batch = pin!(batch);
         if let Ok(done) = timeout(STUCK_AFTER, &mut batch).await {
@@ -260,7 +263,8 @@ impl ScriptQueue {
                 }
                 self.deliver(owners, results.into_iter().map(|done| done.result.map(drop).map_err(Error::Apply)));
             }
-            // The later scripts run again, because they may only read or delete.
+            // Fail only the first script. The later scripts run again, because they might only read
+            // or delete, which a full disk still allows.
             Err(error) if error.is_disk_full() => self.deliver(owners, [Err(error)]),
             // Scripts that a retry has removed from the envelope were not applied, and run again.
             Err(Error::Unknown) => self.deliver(owners, vec![Err(Error::Unknown); envelope.commands.len()]),
