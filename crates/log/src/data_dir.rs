@@ -41,7 +41,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 const LARGE_BYTES: u64 = 64 << 20;
 
 /// The [`ReplayHook`] runs after this many bytes of entries, or after `1 / HOOK_DIVISOR` of the
-/// state's size if that is more. A larger state takes longer to defragment, so it runs less often.
+/// state's size if that is more. The hook runs less often for a larger state, because that state
+/// takes longer to defragment.
 const HOOK_BYTES_MIN: Threshold<u64> = Threshold { normal: 8 << 20, tiny: 1 << 10 };
 const HOOK_DIVISOR: u64 = 4;
 
@@ -61,7 +62,8 @@ pub struct DataDir {
     pub metrics: Arc<Metrics>,
 }
 
-/// Runs at intervals while a start replays the log. The server defragments its store in it.
+/// A hook that runs at intervals while the log is replayed at startup. The server uses it to
+/// defragment the store.
 #[derive(Clone)]
 pub struct ReplayHook(Arc<ChangeState>);
 
@@ -93,15 +95,16 @@ pub struct Opened<S> {
 impl<S: StateMachine> Opened<S> {
     /// Whether a restore or a disaster recovery created the directory.
     ///
-    /// Only then is the member the sole initial one and also has a cluster ID in its identity. A
-    /// member that bootstraps has no ID there, and a member that joins has other initial members.
+    /// Only in those cases is the member the sole initial member, and also has a cluster ID in its
+    /// identity file. A member that bootstraps has no cluster ID there, and a member that joins has
+    /// other initial members.
     pub fn is_restored(&self) -> bool {
         let DirectoryIdentity { member: id, cluster_id, .. } = self.identity;
         cluster_id.is_some() && self.recovered.initial_members.iter().all(|member| member.id == id)
     }
 
-    /// Whether the member enters an existing cluster without its state. It either joins, or is an
-    /// initial member that has missed the bootstrap.
+    /// Whether the member enters an existing cluster without that cluster's state. The member is
+    /// either joining, or is an initial member that has missed the bootstrap.
     pub fn is_new_member(&self) -> bool {
         let has_missed_bootstrap = self.identity.cluster_id.is_some() && self.replay.applied() == BOOTSTRAP.index;
         self.replay.is_joining() || has_missed_bootstrap
@@ -131,7 +134,8 @@ pub struct Salvaged<S> {
 }
 
 impl<S> Salvaged<S> {
-    /// Returns whether the directory's owner is known and a member, as a disaster recovery requires.
+    /// Returns whether the directory's owner is known, and is in the member list. A disaster
+    /// recovery requires both.
     pub fn lists_owner(&self) -> bool {
         self.meta.members.iter().any(|member| Some(member.id) == self.owner)
     }
@@ -152,7 +156,7 @@ impl<S> Salvaged<S> {
     }
 }
 
-/// What the files of a healing member still say about it.
+/// What can still be read about a healing member from its old files.
 #[derive(Default)]
 pub struct FormerMember {
     pub directory_id: Option<u64>,
@@ -173,8 +177,8 @@ impl DataDir {
         Options { dir: self.path.join(LOG_DIR), segment_bytes: self.segment_bytes }
     }
 
-    /// Returns the identity that an earlier start left here. `None` if no start got
-    /// as far as talking to other members. Fails if the directory has a mark.
+    /// Returns the identity that an earlier start has stored in the directory. Returns `None` if no
+    /// earlier start got as far as contacting other members. Fails if the directory has a mark.
     pub fn identity(&self) -> Result<Option<DirectoryIdentity>, StartError> {
         if let Some(marked) = self.marked()? {
             return Err(wal::Error::Marked(marked).into());
@@ -212,8 +216,9 @@ impl DataDir {
         }
     }
 
-    /// Fails if a log has appeared in a directory that had none at the start. A member may wait
-    /// long for its cluster, and would then overwrite that log with a new one.
+    /// Fails if a log has appeared in a directory that had none at startup. A member may wait a
+    /// long time for its cluster. Without this check, it would then overwrite that log with a new
+    /// one.
     fn check_no_log(&self) -> Result<(), wal::Error> {
         let log = self.log().dir;
         if Wal::exists(self.disk.as_ref(), &log)? { Err(wal::Error::ForeignFiles { path: log }) } else { Ok(()) }
@@ -239,8 +244,9 @@ impl DataDir {
     }
 
     /// Like [`DataDir::check_path`], for a member that is starting. A changed path is tolerated if
-    /// the opened directory has data and the directory now at the path has none. A restart would
-    /// open the empty one, and no longer find the data.
+    /// the opened directory has data, and the directory that is now at the path has none. Failing
+    /// would be worse, because a restart would open the empty directory, and no longer find the
+    /// data.
     pub fn check_path_at_startup(&self) -> Result<(), wal::Error> {
         let Some(moved) = self.disk.moved_dir() else { return Ok(()) };
         let has_data = Wal::exists(self.disk.as_ref(), &self.log().dir)? || self.has_set_aside()?;
@@ -298,7 +304,7 @@ impl DataDir {
     /// Measures the space that the member has, and estimates what it needs.
     fn measure_space(&self, usage: &Usage) -> Result<DiskSpace, DiskError> {
         let state_bytes = usage.state_bytes.load(Relaxed) + usage.history_bytes.load(Relaxed);
-        // The snapshots of a temporary member omit the state.
+        // The snapshots of a temporary member omit the state, so they need no space for it.
         let snapshot_bytes = if self.disk.is_temporary() { 0 } else { state_bytes };
         let mut space = DiskSpace {
             free_bytes: self.disk.free_bytes(&self.path)?,
@@ -334,7 +340,7 @@ impl DataDir {
         }
     }
 
-    /// Marks the directory if the reason why its node has stopped makes it unsafe.
+    /// Marks the directory as unsafe if the reason for the node's stop requires that.
     pub async fn mark_if_unsafe(&self, stopped: &Stopped, cluster_id: Option<ClusterId>) {
         // If the state in memory is corrupt, a restart reloads it from the disk. Only a repeated
         // fault marks the directory.
@@ -376,8 +382,8 @@ impl DataDir {
     /// Returns why the member cannot set its files aside, and what the operator must do.
     pub fn set_aside_obstacle(&self, mark: Mark) -> Result<Option<String>, wal::Error> {
         let copy = self.path.join(SET_ASIDE);
-        // A second fault suggests a bad disk, which an operator must check. Replacements do not
-        // count as faults.
+        // A second fault suggests a bad disk, which an operator must check. Being replaced by
+        // another member does not count as a fault.
         if self.has_set_aside()?
             && mark != Mark::MemberReplaced
             && Mark::list(self.disk.as_ref(), &copy)? != [Mark::MemberReplaced]
@@ -470,7 +476,8 @@ impl DataDir {
         let snapshots = Snapshots::open_read_only(disk.clone(), data_dir);
         let newest = newest_intact_snapshot(&snapshots, &mut corruption)?;
         let base = newest.as_ref().map_or(BOOTSTRAP, Meta::position);
-        // The corruption may be in segments that were kept only for followers.
+        // The corruption may be in old segments that were kept only for followers. So try reading
+        // only the log after the snapshot.
         if !corruption.is_empty()
             && recovered.entries.last() <= Some(base.index)
             && let Some(later) = Recovered::read_after(disk.clone(), &data_dir.join(LOG_DIR), base)?
@@ -517,8 +524,8 @@ impl DataDir {
         Ok(Opened { identity, wal, recovered, snapshots, meta, replay, applier })
     }
 
-    /// Fails if [`DataDir::recover`] would fail because of these files. The directory stays
-    /// unchanged, and its marks do not count.
+    /// Fails if [`DataDir::recover`] would fail because of these files. The check changes nothing
+    /// in the directory, and ignores its marks.
     pub fn check_start<S: StateMachine>(&self) -> Result<(), StartError> {
         let identity = DirectoryIdentity::load(self.disk.as_ref(), &self.path)?;
         let identity = identity.ok_or_else(|| StartError::NothingToResume { data_dir: self.path.clone() })?;

@@ -28,11 +28,13 @@ use crate::apply::View;
 use crate::backup::Backup;
 use crate::state_machine::StateMachine;
 
-/// How long the first stale reads after a restart wait for a leader.
+/// How long the first stale reads after a restart wait for a leader to compare this member's log
+/// with its own.
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// While this many items wait in the propose channel, requests are not batched. The node has been
-/// woken already, and more batches would multiply the number of requests that the channel holds.
+/// Requests bypass the batcher while at least this many items wait in the propose channel. The node
+/// has already been woken by then. Also, each batch counts as one item, so more batches would
+/// multiply the number of requests that the channel can hold.
 const BATCHED_BACKLOG_MAX: usize = 4;
 
 /// A client of a running member, from [`Replica::handle`](crate::Replica::handle). Clones are
@@ -150,26 +152,28 @@ impl<S: StateMachine> Handle<S> {
         read(&self.view.state())
     }
 
-    /// Whether this member has joined a cluster, and has not yet applied the entry or snapshot that
-    /// lists it. Until then, [`Handle::read_stale`] may see an empty state.
+    /// Whether this member has joined a cluster, but has not yet applied the entry or snapshot that
+    /// lists it as a member. Until then, [`Handle::read_stale`] may see an empty state.
     pub fn is_joining(&self) -> bool {
         self.view.is_joining()
     }
 
-    /// Checks that clients may see the result of [`Handle::read_stale`]. It needs no quorum, but
-    /// after a restart it first gives a leader 2 s to compare this member's log.
+    /// Checks that clients may see the result of [`Handle::read_stale`]. The check needs no quorum.
+    /// After a restart, however, it first waits up to 2 s for a leader to compare this member's log
+    /// with its own.
     ///
     /// # Errors
     ///
-    /// Fails if the member is still joining, has stopped, or contradicts its cluster.
+    /// Fails if the member is still joining, has stopped, or has diverged from its cluster.
     pub async fn check_stale_read(&self) -> Result<(), Rejection> {
         let checks = &self.view.checks;
         if self.is_joining() {
             return Err(Rejection::Behind);
         }
         if checks.is_unconfirmed.load(Ordering::Acquire) {
-            // The barrier waits for contact with a leader, which compares the logs. Without a
-            // leader, the read goes ahead. The box keeps the future of the common case small.
+            // The barrier waits for contact with a leader, which compares the logs. If no leader
+            // responds in time, the read goes ahead. Boxing this rare wait keeps the future small
+            // for the common case.
             let waited = Box::pin(timeout(COMPARISON_TIMEOUT, self.barrier())).await;
             // An overloaded node has rejected the barrier without waiting for a leader.
             if let Ok(Err(Rejection::Busy)) = waited {
@@ -209,9 +213,9 @@ impl<S: StateMachine> Handle<S> {
         response.await.unwrap_or(Err(Rejection::Stopping))
     }
 
-    /// Returns the cluster's time. A follower is behind the leader by the network's delay. After
+    /// Returns the cluster's time. A follower's clock lags the leader's by the network delay. After
     /// [`Handle::barrier`], the result is no earlier than any time that a member returned before
-    /// that call.
+    /// the barrier was called.
     ///
     /// # Examples
     ///
@@ -364,7 +368,7 @@ impl<S: StateMachine> Handle<S> {
     /// Reads the settings of the current voters. After [`Handle::barrier`], they include every
     /// change that was committed before that call.
     ///
-    /// `read` runs under a lock, for which the node may wait.
+    /// `read` runs under a lock, and may block the node while it holds that lock.
     pub fn read_settings<T>(&self, read: impl FnOnce(&SharedSettings) -> T) -> T {
         read(&self.settings.borrow())
     }

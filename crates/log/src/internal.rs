@@ -1,4 +1,4 @@
-//! What raftkv's own server needs for its memory control, its watchers, its leases and its status.
+//! The functions that raftkv's own server needs for memory control, watchers, leases and status.
 //! This module is not part of the supported interface.
 
 use std::sync::Arc;
@@ -22,8 +22,8 @@ pub use crate::startup::environment::WaitReason;
 pub use crate::startup::local_urls;
 use crate::state_machine::StateMachine;
 
-/// Like [`Prepared::new`], with a hook that runs while the log is replayed, and a channel for the
-/// reason why the member waits.
+/// Like [`Prepared::new`], with a hook that runs while the log is replayed, and a channel that
+/// reports why the member is waiting to start.
 ///
 /// # Errors
 ///
@@ -71,13 +71,14 @@ pub fn missing_disk_bytes<S: StateMachine>(handle: &Handle<S>) -> u64 {
     disk.needed_bytes.saturating_sub(disk.free_bytes)
 }
 
-/// Returns how long the member's disk, process and links have recently made it wait.
+/// Returns the delays that the member has recently measured in its disk, process and links.
 pub fn delays<S: StateMachine>(handle: &Handle<S>) -> Delays {
     handle.view.usage.delays.lock().clone()
 }
 
-/// Sets whether clients wait for changes of this member's state. If so, the leader sends each
-/// commit at once. Otherwise it waits up to 5 ms for the next entries, which saves messages.
+/// Sets whether clients are watching this member's state for changes. If they are, the leader
+/// notifies this member of each commit immediately. Otherwise the leader waits up to 5 ms for the
+/// next entries, which saves messages.
 pub fn report_watchers<S: StateMachine>(handle: &Handle<S>, has_watchers: bool) {
     handle.has_watchers.store(has_watchers, Ordering::Relaxed);
 }
@@ -88,20 +89,22 @@ pub fn command_format<S: StateMachine>(handle: &Handle<S>) -> u32 {
     handle.view.command_format.load(Ordering::Relaxed)
 }
 
-/// Sends a request to the leader's service, and returns its response, or `None` if it gave none.
-/// This needs a leader and a quorum, but no disk. The service may get the request more than once.
+/// Sends a request to the leader's service. Returns the response, or `None` if the service gave no
+/// response. The call needs a leader and a quorum, but no disk I/O. The service may receive the
+/// request more than once.
 ///
 /// # Errors
 ///
-/// After [`Failure::Rejected`], no service has seen the request. After [`Failure::Unknown`], one
-/// may.
+/// After [`Failure::Rejected`], no service has seen the request. After [`Failure::Unknown`], a
+/// service may have seen it.
 pub async fn ask_leader<S: StateMachine>(handle: &Handle<S>, body: Bytes) -> Result<Option<Bytes>, Failure> {
     let (reply, response) = oneshot::channel();
     let _in_flight = handle.send_batched(Request::ToLeader { body, reply }).map_err(Failure::Rejected)?;
     response.await.ok().transpose()
 }
 
-/// Returns the requests that this member gets as the leader of `term`. Call it once per term.
+/// Returns a receiver for the requests that this member gets as the leader of `term`. Call this
+/// function once per term.
 pub fn leader_requests<S: StateMachine>(handle: &Handle<S>, term: u64) -> mpsc::Receiver<LeaderRequest> {
     handle.view.leader_channel.open(term)
 }
@@ -111,8 +114,8 @@ pub async fn lags<S: StateMachine>(handle: &Handle<S>) -> Option<Lags> {
     handle.ask(|reply| Request::Lags { reply }).await.ok()?
 }
 
-/// Returns the position of this member, and of each other one that responds within 1 s. It needs no
-/// quorum.
+/// Returns the position of this member, and of each other member that responds within 1 s. The call
+/// needs no quorum.
 ///
 /// # Errors
 ///
@@ -121,9 +124,9 @@ pub async fn positions<S: StateMachine>(handle: &Handle<S>) -> Result<Positions,
     handle.ask(|reply| Request::Positions { reply }).await
 }
 
-/// Takes an ordinary snapshot, unless the newest one includes the applied entry at `index`. It needs
-/// no quorum. If the snapshot cannot be written, the member's status says why, and the member
-/// retries by itself.
+/// Takes an ordinary snapshot, unless the newest snapshot already includes the applied entry at
+/// `index`. The call needs no quorum. If the snapshot cannot be written, the member reports the
+/// error in its status, and retries automatically.
 ///
 /// # Errors
 ///
@@ -142,8 +145,8 @@ pub async fn rewrite_files<S: StateMachine>(handle: &Handle<S>) -> Result<bool, 
     handle.ask(|reply| Request::RewriteFiles { reply }).await
 }
 
-/// Returns the health report of this member, and of each other one that responds within 2 s. It
-/// needs no quorum.
+/// Returns the health report of this member, and of each other member that responds within 2 s. The
+/// call needs no quorum.
 ///
 /// # Errors
 ///

@@ -61,9 +61,9 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
     /// This call blocks reads and writes, so it should be cheap. The returned function runs on
     /// another thread while the state continues to change.
     ///
-    /// If the state has a checksum, the function should verify it, and fail with
-    /// [`std::io::ErrorKind::InvalidData`] on a mismatch. The member also runs it every 30 minutes
-    /// for this purpose, and discards the output.
+    /// If the state has a checksum, the returned function should verify it, and fail with
+    /// [`std::io::ErrorKind::InvalidData`] on a mismatch. To detect corruption, the member also
+    /// runs the function every 30 minutes, and discards the output.
     ///
     /// The function may give up with [`std::io::ErrorKind::ConnectionAborted`], for example to free
     /// its copy of the state. The member then tries again later.
@@ -93,11 +93,12 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
         Self::restore(index, data).map(drop)
     }
 
-    /// Returns a hash of the state. Members compare it, and one that differs from a quorum stops.
+    /// Returns a hash of the state. Members compare their hashes, and a member whose hash differs
+    /// from a quorum's stops.
     ///
-    /// It is called after each entry, so update it with each change instead of computing it here.
-    /// It must survive a snapshot, and be equal in all versions. By default, members compare only
-    /// their logs.
+    /// This method is called after each entry, so update the hash with each change instead of
+    /// computing it here. The hash must be the same after a restore from a snapshot, and in all
+    /// versions. By default, members compare only their logs.
     fn state_hash(&self) -> u64 {
         0
     }
@@ -132,7 +133,7 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
     /// Returns how a command affects the size of the state.
     ///
     /// While the disk is full, commands that may grow the state are rejected, and the others use
-    /// the remaining log space. By default, all commands are rejected then.
+    /// the remaining log space. By default, a full disk rejects all commands.
     fn space(_command: &[u8]) -> Space {
         Space::Takes
     }

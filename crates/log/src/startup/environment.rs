@@ -60,9 +60,10 @@ pub trait Environment: Clone + Send + Sync + 'static {
     /// Connects to the process at `url`, so that it finds this member among its inbound peers.
     fn invite(self, url: PeerUrl, own: ClusterView) -> impl Future<Output = ()> + Send + 'static;
 
-    /// Asks the member at `url` to list this one at the URLs in the request. Returns its ID.
+    /// Asks the member at `url` to list this member at the URLs in the request. Returns this
+    /// member's ID.
     ///
-    /// The outer error means that no valid response has arrived. The inner one is the cluster's
+    /// The outer error means that no valid response has arrived. The inner result is the cluster's
     /// response.
     fn join(
         &self,
@@ -115,7 +116,7 @@ impl RealEnvironment {
         wait_reason: WaitReason,
     ) -> Self {
         // etcd's flags may not name the member that has the data. So until raft starts, this member
-        // accepts every host that the peer CA has signed for, as etcd always does.
+        // accepts every host with a certificate from the peer CA, as etcd always does.
         tls.peer_names.set_accepts_all(flags.replaces_etcd);
         RealEnvironment {
             flags: flags.clone(),
@@ -149,8 +150,9 @@ impl RealEnvironment {
 }
 
 impl Environment for RealEnvironment {
-    /// With a longer election timeout, a former peer reopens its stream later. It still sends a
-    /// ping every 4 s, so twice the period is enough.
+    /// With a longer election timeout, a former peer waits longer before it reopens its stream, so
+    /// the period is scaled up. That peer still sends a ping every 4 s, so twice the default period
+    /// is always enough.
     fn listen_period(&self) -> Duration {
         self.tls.timeout_scale.apply(LISTEN_PERIOD).min(2 * LISTEN_PERIOD)
     }

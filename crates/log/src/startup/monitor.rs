@@ -1,12 +1,14 @@
-//! Continues discovery while a member runs. It finds peers whose logged address is out of date,
-//! announces this member's new address, and stops a node that has become a second cluster.
+//! Continues discovery while a member runs. The monitor finds peers whose address in the log is out
+//! of date, and announces this member's new address. It also stops a node that has formed a second
+//! cluster.
 //!
 //! Each round of discovery is a *survey*, which asks every known URL for its *view* of its cluster.
 //! Startup cannot see a cluster that is down or cut off, so the monitor repeats its checks.
 //!
-//! A member that was restored from a backup also *invites* the machines that should join it: it
-//! keeps dialing their peer ports. They then see it as an *inbound peer*, a member of an existing
-//! cluster that has dialed them, and do not bootstrap a cluster of their own.
+//! A member that was restored from a backup also *invites* the machines that should join it, by
+//! repeatedly dialing their peer ports. Those machines then see the member as an *inbound peer*, a
+//! member of an existing cluster that has dialed them. This keeps them from bootstrapping a cluster
+//! of their own.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,7 +28,8 @@ use super::survey::{Survey, awaits, has_run_at};
 /// The interval between surveys while the member has no leader, changes its URL, is restored and
 /// still alone, has new inbound peers, or knows of another cluster.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// The interval between surveys while they could find nothing new. See [`LastSurvey::interval`].
+/// The interval between surveys while the cluster is stable, so that a survey is unlikely to find
+/// anything new. See [`LastSurvey::interval`].
 const SETTLED_INTERVAL: Duration = Duration::from_secs(300);
 /// The interval between surveys at all other times.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
@@ -58,7 +61,8 @@ pub(super) enum DirectoryOrigin {
 }
 
 impl Monitor {
-    /// Runs the monitor until the node has stopped, and sends it the results as events.
+    /// Runs the monitor until the node has stopped. The monitor sends its results to the node as
+    /// events.
     pub async fn run(self, environment: impl Environment, node: mpsc::Sender<PeerEvent>) {
         tokio::select! {
             biased;
@@ -84,7 +88,8 @@ impl Monitor {
         for url in self.expected.iter().flat_map(|member| &member.urls) {
             tasks.spawn(invite_former_member(url.clone(), environment.clone(), node.clone()));
         }
-        // The views of the peers whose logs list members that this one may not know yet.
+        // The views of the peers whose logs are ahead of this member's. They may list members that
+        // this member does not know yet.
         let mut ahead = Vec::new();
 
         loop {
@@ -102,7 +107,8 @@ impl Monitor {
 
             let logged = own.members.iter().flat_map(|member| &member.urls);
             urls.extend(logged.chain(&self.seeds).chain(located.values()).cloned());
-            // Skip this member's own IP addresses, but not its names: stale DNS may lead to a peer.
+            // Skip this member's own IP addresses, but not its host names. With stale DNS records,
+            // such a name may resolve to a peer.
             let skipped = Vec::from_iter(own.urls.iter().filter(|url| !url.has_name()).cloned());
             let survey = environment.survey(urls, &skipped).await;
             last_survey = Some(LastSurvey::new(started, &own, &survey));
@@ -124,8 +130,8 @@ impl Monitor {
         }
     }
 
-    /// Accepts the TLS certificates of the members in this member's log, and in any newer log.
-    /// Removes the views from `ahead` that this member has caught up with.
+    /// Accepts the TLS certificates of the members in this member's log, and in any newer log. Once
+    /// this member has caught up with a view in `ahead`, that view is removed.
     fn trust_members(&self, environment: &impl Environment, own: &ClusterView, ahead: &mut Vec<ClusterView>) {
         ahead.retain(|view| view.commit > own.commit);
         let mut members = Vec::from_iter(ahead.iter().chain([own]).flat_map(|view| view.members.clone()));
@@ -135,8 +141,8 @@ impl Monitor {
         environment.trust_hosts(&members);
     }
 
-    /// Tells the node which voters its peers know, and whether another cluster expects it.
-    /// Returns `None` if the node has stopped.
+    /// Tells the node which voters its peers know, and whether another cluster expects a member at
+    /// this address. Returns `None` if the node has stopped.
     async fn report_clusters(&self, own: &ClusterView, survey: &Survey, node: &mpsc::Sender<PeerEvent>) -> Option<()> {
         for (_, view) in survey.views() {
             if own.cluster_id.is_some() && view.cluster_id == own.cluster_id {
@@ -149,8 +155,8 @@ impl Monitor {
         Some(())
     }
 
-    /// Logs each newly found member of another cluster, and tells the node if the set differs from
-    /// the `reported` one. Returns `None` if the node has stopped.
+    /// Logs each newly found member of another cluster, and tells the node if the set of such
+    /// members differs from `reported`. Returns `None` if the node has stopped.
     async fn report_foreign_members(
         &self,
         own: &ClusterView,
@@ -199,7 +205,8 @@ impl Monitor {
                 Some(PeerEvent::Displaced { by: url.clone() })
             }
             DirectoryOrigin::Restored { replaces } if own.members.len() == 1 => {
-                // A replaced cluster does not count: its members stop when they reach this one.
+                // A cluster that this one replaces does not count, because its members stop when
+                // they reach this member.
                 let is_other = |id: &ClusterId| own.cluster_id != Some(*id) && !replaces.contains(id);
                 let (url, _) = survey.clusters_expecting(&self.seeds, &own.urls).find(|(_, id)| is_other(id))?;
                 Some(PeerEvent::OtherCluster { at: url.clone() })
@@ -212,7 +219,8 @@ impl Monitor {
 /// What the monitor remembers of a survey, to schedule the next one.
 struct LastSurvey {
     started: Instant,
-    /// The members at that time, if a member of this cluster has responded at every URL.
+    /// The members at the time of the survey, or `None` unless a member of this cluster responded
+    /// at every URL.
     confirmed_members: Option<Vec<Member>>,
 }
 
@@ -225,9 +233,10 @@ impl LastSurvey {
 
     /// Returns the time from this survey to the next one.
     ///
-    /// While the confirmed members stay connected, none has moved, and no other cluster has taken
-    /// one of their addresses. A sole voter needs no peer to keep leading, so it always checks
-    /// whether its data directory was rolled back.
+    /// As long as all confirmed members stay connected, no member has moved, and no other cluster
+    /// has taken one of their addresses. Surveys can then be rare. A sole voter is the exception:
+    /// it needs no peer to remain the leader, so it must keep checking whether its data directory
+    /// was rolled back.
     fn interval(&self, own: &ClusterView) -> Duration {
         let is_unchanged = self.confirmed_members.as_ref() == Some(&own.members) && own.is_fully_connected;
         if is_unchanged && own.voters.len() > 1 { SETTLED_INTERVAL } else { IDLE_INTERVAL }
@@ -257,12 +266,13 @@ fn warn_of_other_versions(survey: &Survey, warned: &mut BTreeSet<PeerUrl>) {
 }
 
 /// Returns the peer URL at which each other member has responded. A URL that the log lists for the
-/// member takes precedence, which ends the use of a discovered one.
+/// member takes precedence, so a discovered URL is used only until a listed URL works.
 fn locate_peers(own: &ClusterView, survey: &Survey) -> BTreeMap<MemberId, PeerUrl> {
     let mut located = BTreeMap::new();
     for (url, view) in survey.views().filter(|(_, view)| view.id != own.id && own.is_same_cluster(view)) {
         let is_listed_for_peer = own.members.iter().any(|member| member.id == view.id && member.urls.contains(url));
-        // Client ports answer discovery, too, so the URL must be known as that of a peer port.
+        // Client ports also answer discovery requests, so check that the URL is known to be a peer
+        // port.
         let is_peer_port = view.urls.contains(url) || own.members.iter().any(|member| member.urls.contains(url));
         if is_listed_for_peer {
             located.insert(view.id, url.clone());
@@ -281,8 +291,9 @@ struct Move {
 }
 
 impl Move {
-    /// Asks the next peer in turn to commit the URLs. The peer first checks that this member
-    /// responds there, so a mistyped URL never gets into the log.
+    /// Asks a peer to commit this member's new URLs, choosing the peers in round-robin order. The
+    /// peer first checks that this member responds at those URLs, so a mistyped URL never gets into
+    /// the log.
     async fn request(
         &mut self,
         environment: &impl Environment,
@@ -348,7 +359,8 @@ fn is_other_cluster(view: &ClusterView, own: &ClusterView) -> bool {
 }
 
 /// Whether this member is still bootstrapping, and the established cluster of `view` will never
-/// accept it: that cluster knows its ID by another data directory, or has other initial members.
+/// accept it. That is the case if the cluster has recorded another data directory for this member's
+/// ID, or has different initial members.
 fn preempts(view: &ClusterView, own: &ClusterView) -> bool {
     let knows_other = view.directories.get(&own.id).is_some_and(|id| own.directories.get(&own.id) != Some(id));
     own.cluster_id.is_none() && view.cluster_id.is_some() && (knows_other || !own.is_same_cluster(view))
