@@ -1,4 +1,5 @@
-//! *Leader requests*, which the leader's service answers. They need a quorum, but no disk.
+//! *Leader requests*, which the leader's service answers from its memory. They need a quorum, but
+//! no disk I/O.
 //!
 //! The store renews leases this way. Requests and responses are opaque bytes to the node.
 
@@ -8,25 +9,30 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::{Failure, Payload};
 
-/// Requests that wait for the service. The node drops the replies of further ones.
+/// The maximum number of requests that wait for the service. The node drops any further request,
+/// along with its reply channel.
 const QUEUED_MAX: usize = 4096;
 
-/// Carries the service's response. Dropping it tells the client that the leader has none.
+/// Carries the service's response. Dropping the sender tells the client that the leader has no
+/// response.
 pub type LeaderReply = oneshot::Sender<Result<Bytes, Failure>>;
 
-/// A request that the leader's service may answer. No later leader existed when it was sent.
+/// A request that the leader's service may answer. A quorum has confirmed that no newer leader
+/// existed when the request was sent.
 #[derive(Debug)]
 pub struct LeaderRequest {
     pub body: Bytes,
     /// The committed entries that the service may not have applied yet, with their indexes. Each
-    /// entry comes only once per term, with the first request that must take it into account.
+    /// entry is delivered only once per term, with the first request that must take it into
+    /// account.
     ///
-    /// The leader applies an entry only after its own fsync, so waiting for it would need a disk.
+    /// The request carries these entries instead of waiting for them. The leader applies an entry
+    /// only after its own fsync, so waiting would make the request depend on the disk.
     pub unapplied: Vec<(u64, Payload)>,
     pub reply: LeaderReply,
 }
 
-/// The channel from the leader's node to its service. Each term has a new one.
+/// The channel from the leader's node to its service. Each term has a new channel.
 #[derive(Debug, Default)]
 pub struct LeaderChannel(Mutex<Option<TermChannel>>);
 
@@ -38,15 +44,16 @@ struct TermChannel {
 }
 
 impl LeaderChannel {
-    /// Returns the requests that this member gets as the leader of `term`. Call it once per term.
+    /// Returns a receiver for the requests that this member gets as the leader of `term`. Call this
+    /// method once per term.
     pub fn open(&self, term: u64) -> mpsc::Receiver<LeaderRequest> {
         let (sender, receiver) = mpsc::channel(QUEUED_MAX);
         *self.0.lock() = Some(TermChannel { term, sender, sent: 0 });
         receiver
     }
 
-    /// Passes a request to the service. Drops it and returns false if the channel of `term` is not
-    /// open, or is full.
+    /// Passes a request to the service. Drops the request and returns false if the channel of
+    /// `term` is not open, or is full.
     pub fn send(&self, term: u64, request: LeaderRequest) -> bool {
         let mut channel = self.0.lock();
         let Some(channel) = channel.as_mut().filter(|channel| channel.term == term) else { return false };
@@ -55,7 +62,7 @@ impl LeaderChannel {
         is_sent
     }
 
-    /// Returns the number of the oldest request that the service has not taken yet.
+    /// Returns the sequence number of the oldest request that the service has not received yet.
     pub fn oldest_waiting(&self) -> Option<u64> {
         let channel = self.0.lock();
         let channel = channel.as_ref().filter(|channel| !channel.sender.is_closed())?;

@@ -44,13 +44,14 @@ pub use self::payload::{Payload, SHARED_COMMAND_BYTES_MAX};
 
 /// The largest command in bytes.
 ///
-/// It is above every limit that an operator can set, and equal on all nodes: each node can store
-/// and send what another accepts.
+/// The limit is above every limit that an operator can set, and is the same on all nodes. So each
+/// node can store and send any command that another node accepts.
 pub const COMMAND_BYTES_MAX: usize = (4 << 20) + (8 << 10);
 
 /// Identifies a write: the node that accepted it, the boot of that node, and a counter.
 ///
-/// It is stored in the log entry. Each member skips duplicates, so a node may retry a proposal.
+/// The ID is stored in the log entry. Each member skips a write whose ID it has already applied, so
+/// a node may safely retry a proposal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 pub struct RequestId {
     pub node: MemberId,
@@ -92,8 +93,8 @@ impl RequestId {
 pub enum Space {
     /// The state may grow.
     Takes,
-    /// The state does not grow, so the command is accepted on a full disk. It cannot use the very
-    /// last of the log space, which is reserved for [`Space::Frees`].
+    /// The state does not grow, so the command is accepted on a full disk. However, it cannot use
+    /// the final reserve of log space, which is kept for [`Space::Frees`].
     Keeps,
     /// The state may shrink, and does not grow.
     Frees,
@@ -111,7 +112,8 @@ pub enum Request<A> {
     /// Passes `body` to the leader's service, and completes with its response. See
     /// [`leader_requests`].
     ToLeader { body: Bytes, reply: LeaderReply },
-    /// Concurrent reads and writes, which wake the node only once. Each has its own outcome.
+    /// Concurrent reads and writes, batched so that they wake the node only once. Each request has
+    /// its own outcome.
     Batch(Vec<Request<A>>),
     /// Changes the membership or the leader. Completes when this node knows the outcome.
     Reconfigure { change: ClusterChange, reply: ChangeReply },
@@ -129,10 +131,11 @@ pub enum Request<A> {
     HealthReports { reply: oneshot::Sender<HealthReports> },
     /// Makes every member verify its memory and its files.
     Verify { reply: oneshot::Sender<Verification> },
-    /// Takes an ordinary snapshot, unless the newest one includes the entry at `index`. Completes
-    /// once one does, or as soon as none can be written for now.
+    /// Takes an ordinary snapshot, unless the newest snapshot already includes the entry at
+    /// `index`. Completes once a snapshot includes that entry, or as soon as no snapshot can
+    /// currently be written.
     TakeSnapshot { index: u64, reply: oneshot::Sender<()> },
-    /// Replaces this member's files with a snapshot and a new segment. Completes with whether all
+    /// Replaces this member's files with a snapshot and a new segment. The reply is true if all
     /// older files are gone.
     RewriteFiles { reply: oneshot::Sender<bool> },
 }
@@ -204,8 +207,8 @@ pub enum Rejection {
     NoLeader,
     #[error("too many requests in flight")]
     Busy,
-    /// The write needs this member's disk, because that member serves it, leads, or is needed for a
-    /// quorum.
+    /// The write needs the disk of `member`, because that member serves the write, is the leader,
+    /// or is needed for a quorum.
     #[error("the disk of member {member} is full")]
     DiskFull { member: MemberId },
     #[error("the disk does not respond")]
@@ -319,9 +322,9 @@ pub type ProposeReceiver<A> = mpsc::Receiver<Request<A>>;
 
 /// Creates the channel from the node to the service.
 ///
-/// It has no limit, because the node must never wait for the service. Instead, the node rejects new
-/// writes while the backlog is too large. The commands share their memory with the node's copy of
-/// the log.
+/// The channel is unbounded, because the node must never wait for the service. Instead, the node
+/// rejects new writes while the backlog is too large. The commands share their memory with the
+/// node's copy of the log.
 pub fn commit_channel<A>() -> (CommitSender<A>, CommitReceiver<A>) {
     let (sender, receiver) = mpsc::unbounded_channel();
     let progress = Arc::<ApplyProgress>::default();
@@ -331,7 +334,7 @@ pub fn commit_channel<A>() -> (CommitSender<A>, CommitReceiver<A>) {
     )
 }
 
-/// How far the service has followed the commits.
+/// The service's progress in applying the commits.
 #[derive(Default)]
 struct ApplyProgress {
     backlog_bytes: AtomicUsize,
@@ -382,7 +385,7 @@ impl<A> CommitReceiver<A> {
     /// Waits for commits and appends them to `batch`, which must be empty. Returns false if the
     /// node has ended.
     ///
-    /// The commits of the last call count as applied from now on.
+    /// Calling this method reports the commits of the previous call as applied.
     pub async fn receive(&mut self, batch: &mut Vec<Commit<A>>) -> bool {
         self.progress.backlog_bytes.fetch_sub(std::mem::take(&mut self.received_bytes), Ordering::Relaxed);
         self.progress.applied.store(self.received_index, Ordering::Release);

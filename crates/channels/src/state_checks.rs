@@ -16,25 +16,28 @@ use raftkv_base::Preemptible;
 
 use crate::WriteSnapshot;
 
-/// The number of entries whose state hashes are kept. A peer that lags by more is compared once it
-/// has caught up.
+/// The number of entries whose state hashes are kept. The hash of a peer that lags by more entries
+/// is compared only once that peer has caught up.
 const HASHES_MAX: usize = 16_384;
 
 /// The time between two [pulses](StateChecks::pulses).
 pub const PULSE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The recent hashes of the state, whether clients may read it, and what became of its files.
+/// The recent hashes of the state, whether clients may read the state, and the condition of the
+/// member's files.
 #[derive(Debug, Default)]
 pub struct StateChecks {
     recent: Mutex<RecentHashes>,
-    /// How often the applier has woken up by a timer, and has been able to read the state.
+    /// Counts the applier's timer wake-ups at which it was able to read the state.
     pub pulses: AtomicU64,
-    /// Writing a snapshot or a backup has found the state corrupt, so the node must verify it.
+    /// Set when writing a snapshot or a backup has found the state corrupt. The node must then
+    /// verify the state.
     pub needs_verification: AtomicBool,
-    /// The member has just restarted, and no leader has compared its log yet. Clearing it publishes
-    /// the result in `has_diverged`, so that needs `Release`, and reading it `Acquire`.
+    /// The member has just restarted, and no leader has compared its log yet. Clearing this flag
+    /// publishes the result in `has_diverged`. So clear the flag with `Release` ordering, and read
+    /// it with `Acquire`.
     pub is_unconfirmed: Preemptible<AtomicBool>,
-    /// The state contradicts the cluster's, so that no client may see it.
+    /// The state has diverged from the cluster's, so no client may read it.
     pub has_diverged: Preemptible<AtomicBool>,
     /// The directories with files that the member has set aside.
     pub set_aside: Mutex<Vec<PathBuf>>,
