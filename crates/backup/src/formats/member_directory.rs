@@ -25,7 +25,7 @@ use super::etcd_directory::{self, DATABASE, MEMBER, OLD, README, RENAMED, WAL};
 
 /// The directory of the store within `member`.
 const STORE: &str = "raftkv";
-/// The directory within `member` that shows that it has had a store.
+/// The directory within `member` that records that a store has existed there.
 const USED: &str = "snap/used";
 /// The directory within `member` in which a restore builds a store that is not in use yet.
 const STAGED: &str = "raftkv.new";
@@ -64,7 +64,8 @@ pub fn nested_store(data_dir: &Path) -> PathBuf {
     data_dir.join(MEMBER).join(STORE)
 }
 
-/// Fails if the path is `member` or its store, where a second `member` would hide the data.
+/// Fails if the path is `member` or the store inside it. Using such a path as a data directory
+/// would create a second `member`, which would hide the data.
 pub fn check_is_outside(path: &Path) -> Result<(), String> {
     // An existing data directory may have such a name by coincidence.
     let is_unrelated = has_flat_store(path) && !path.with_file_name(DATABASE).exists();
@@ -93,15 +94,16 @@ pub fn flat_files(data_dir: &Path) -> Result<Vec<PathBuf>, DiskError> {
     Ok(files)
 }
 
-/// Returns false if the log or the snapshots of a flat store have a volume of their own, or are
-/// behind a link that a move would break.
+/// Returns whether a flat store can be moved into `member`. It cannot if its log or its snapshots
+/// are on a separate volume, or behind a relative symlink that the move would break.
 pub fn is_movable(data_dir: &Path) -> bool {
     let is_relative_link = |name| data_dir.join(name).read_link().is_ok_and(|target| target.is_relative());
     set_aside::mount_point(&RealDisk, data_dir).is_none() && ![LOG_DIR, SNAPSHOT_DIR].into_iter().any(is_relative_link)
 }
 
-/// Returns whether `member` is a link or a mount point. It then leads to the disk that the operator
-/// has chosen for the store, so it must stay in place, and only its contents can be moved aside.
+/// Returns whether `member` is a symlink or a mount point. In that case, `member` leads to the disk
+/// that the operator has chosen for the store. So it must stay in place, and only its contents can
+/// be moved aside.
 pub fn is_pinned(member: &Path) -> bool {
     member.is_dir() && (member.is_symlink() || is_on_other_disk(member))
 }
@@ -118,7 +120,7 @@ pub fn contents(member: &Path) -> Vec<PathBuf> {
 }
 
 /// Returns an unused directory on the disk of `member`, in which a restore can build its store.
-/// Deletes what an interrupted restore has left there.
+/// Deletes any files that an interrupted restore has left there.
 pub fn begin_staging(data_dir: &Path) -> io::Result<PathBuf> {
     let staged = data_dir.join(MEMBER).join(STAGED);
     if staged.exists() {
@@ -128,7 +130,8 @@ pub fn begin_staging(data_dir: &Path) -> io::Result<PathBuf> {
 }
 
 /// Moves the contents of `member` to its new subdirectory `old`, and puts the staged store in their
-/// place. After a crash in between, `old` keeps a member from bootstrapping.
+/// place. If a crash comes between these steps, the presence of `old` keeps a member from
+/// bootstrapping.
 pub fn finish_staging(data_dir: &Path, old: &Path) -> Result<(), DiskError> {
     let member = data_dir.join(MEMBER);
     create_durably(old)?;
@@ -171,18 +174,19 @@ pub fn convert(data_dir: &Path) -> Result<(), raftkv_wal::Error> {
     Ok(RealDisk.remove(&data_dir.join(LOCK))?)
 }
 
-/// Records that the directory has a store. If the store is lost later, its member may only join a
-/// cluster, and never bootstraps one.
+/// Records that the directory has a store. If the store is lost later, this record ensures that the
+/// member only joins an existing cluster, and never bootstraps a new cluster.
 ///
-/// A flat store gets a plain file named `member`, on which etcd refuses to start, too. A directory
-/// of that name would mean etcd's data, or a store inside it.
+/// A flat store gets a plain file named `member`, which also keeps etcd from starting. A directory
+/// of that name would be mistaken for etcd's data, or for the parent of a nested store.
 pub fn record_store(data_dir: &Path) -> Result<(), DiskError> {
     let member = data_dir.join(MEMBER);
     if member.is_file() {
         Ok(())
     } else if member.is_dir() {
         create_durably(&member.join(USED))?;
-        // This fails if the directory is missing, has files or is a mount point. It may then stay.
+        // This fails if the directory is missing, is not empty, or is a mount point. The error is
+        // ignored, because the directory does no harm.
         fs::remove_dir(member.join(WAL)).ok();
         Ok(())
     } else {
@@ -190,19 +194,20 @@ pub fn record_store(data_dir: &Path) -> Result<(), DiskError> {
     }
 }
 
-/// Returns a path that shows that the directory has had a store: a renamed `member`, or one that
-/// [`record_store`] has written to.
+/// Returns a path that shows that the directory has had a store. This is either a renamed `member`,
+/// or a `member` that [`record_store`] has written to.
 pub fn find_earlier_store(data_dir: &Path) -> Option<PathBuf> {
     let member = data_dir.join(MEMBER);
     let is_recorded = member.is_file() || [USED, WAL].iter().any(|name| member.join(name).exists());
     etcd_directory::renamed(data_dir).next().or(is_recorded.then_some(member))
 }
 
-/// Returns the directories with older data that a migration, a restore or a recovery has left in the
-/// data directory of `store`, such as `member.etcd`. The log lists those that it has set aside.
+/// Returns the directories with older data that a migration, a restore or a recovery has left in
+/// the data directory of `store`, such as `member.etcd`. The replicated log separately lists the
+/// directories that it has set aside itself.
 ///
 /// Only the names that raftkv chooses or recommends count, because the operator is told to delete
-/// these directories. Any other one could belong to another member.
+/// these directories. A directory with any other name could belong to another member.
 pub fn find_copies(store: &Path) -> Vec<PathBuf> {
     let is_nested = store.ends_with(Path::new(MEMBER).join(STORE)) && store.with_file_name(DATABASE).is_dir();
     let data_dir = if is_nested { store.ancestors().nth(2).expect("the path has both names") } else { store };
@@ -220,7 +225,8 @@ pub fn find_copies(store: &Path) -> Vec<PathBuf> {
     if !is_nested && etcd_directory::has_data(&member) {
         copies.push(member);
     }
-    // A directory that is unreadable, as etcd's often are, may have data.
+    // Skip empty directories. Keep unreadable ones, as etcd's often are, because they may hold
+    // data.
     copies.retain(|path| path.is_dir() && !path.read_dir().is_ok_and(|mut files| files.next().is_none()));
     copies.sort();
     copies

@@ -33,14 +33,15 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The bounds on how many bytes are written between two fsyncs.
 ///
 /// The amount starts at the minimum. It doubles after an fsync that takes less than
-/// [`SYNC_TIME_GOAL`], and halves after a slower one. So each fsync stays within [`STEP_TIMEOUT`],
-/// even on a slow network file system. The maximum protects a WAL on the same disk, whose fsyncs
-/// could wait behind a larger one.
+/// [`SYNC_TIME_GOAL`], and halves after a slower fsync. So each fsync stays within
+/// [`STEP_TIMEOUT`], even on a slow network file system. The maximum protects a WAL on the same
+/// disk, whose own fsyncs could otherwise wait behind a large fsync of a backup.
 const UNSYNCED_BYTES_MIN: u64 = 128 << 10;
 const UNSYNCED_BYTES_MAX: u64 = 8 << 20;
 const SYNC_TIME_GOAL: Duration = Duration::from_secs(1);
 
-/// One step of a listing reads about this many names or sizes, so that uploads get their turn.
+/// One step of a listing reads about this many names or sizes. Steps run one at a time, so short
+/// steps keep a listing from blocking the uploads.
 const STEP_NAMES: usize = if cfg!(test) { 2 } else { 512 };
 
 /// A directory that has disappeared counts as unreachable for this long, and then as deleted.
@@ -84,8 +85,9 @@ impl BackupDirectory {
         self.path.join(name).display().to_string()
     }
 
-    /// Fails if the directory was here earlier, and has just disappeared or its file system is no
-    /// longer mounted. Its files are not lost then, and new ones would go to the wrong place.
+    /// Fails if the directory existed earlier, but has recently disappeared, or its file system is
+    /// no longer mounted. In both cases, its files must not be reported as lost, and new files
+    /// would go to the wrong place.
     async fn check_reachable(&self) -> Result<(), Error> {
         let path = self.path.clone();
         let look = move || {
@@ -112,8 +114,8 @@ impl BackupDirectory {
         Err(Error::file("open", &self.path, io::Error::other(why)))
     }
 
-    /// Lists files, including those in the subdirectories of hours. A directory that does not exist
-    /// yet is empty.
+    /// Lists files, including those in the hourly subdirectories. A directory that does not exist
+    /// yet counts as empty.
     pub fn list(&self, paths: Range<String>) -> FileSizes<'_> {
         Box::pin(async_stream::try_stream! {
             let mut names = self.sorted_names(paths).await?.into_iter();
@@ -132,8 +134,8 @@ impl BackupDirectory {
 
     /// Returns the names in `range` at the top level of the directory.
     ///
-    /// They fit into memory, because the schedule writes its files into one subdirectory per hour.
-    /// That adds only 8,760 names a year to the top level.
+    /// The names fit into memory, because the schedule writes its files into one subdirectory per
+    /// hour. That adds only 8,760 names a year to the top level.
     async fn sorted_names(&self, range: Range<String>) -> Result<Vec<String>, Error> {
         let path = self.path.clone();
         let entries = self.step("list", &self.path, move || if_exists(fs::read_dir(path))).await?;
@@ -158,8 +160,8 @@ impl BackupDirectory {
         self.step("find the free space in", &self.path, move || Room::measure(&path, &log, state_bytes)).await
     }
 
-    /// Writes a file and returns its checksum. The file gets its name once it is durable and
-    /// verified.
+    /// Writes a file and returns its checksum. The file is renamed to its final name only once it
+    /// is durable and verified.
     pub async fn put(&self, name: FileName, mut parts: impl BackupParts) -> Result<Checksum, Error> {
         let path = self.path.join(name.to_string());
         // Several members that shut down together may write the same archive file. To keep their
@@ -276,7 +278,8 @@ impl BackupDirectory {
         self.step("delete", &path, delete).await
     }
 
-    /// Runs blocking work with a timeout. Steps take turns, so a hung disk holds only one thread.
+    /// Runs blocking work with a timeout. Steps run one at a time, so a hung disk blocks only one
+    /// thread.
     async fn step<T: Send + 'static>(
         &self,
         operation: &'static str,
@@ -303,8 +306,8 @@ fn next_names(entries: &mut ReadDir) -> io::Result<Vec<OsString>> {
     entries.take(STEP_NAMES).map(|entry| Ok(entry?.file_name())).collect()
 }
 
-/// Returns the sizes of the next few files in a directory. For the subdirectory of an hour, it
-/// returns all files in there.
+/// Returns the sizes of the next few files in a directory. An hourly subdirectory is listed
+/// completely.
 fn next_sizes(directory: &Path, names: &mut impl Iterator<Item = String>) -> io::Result<Vec<(String, u64)>> {
     let mut sizes = Vec::new();
     while sizes.len() < STEP_NAMES

@@ -41,7 +41,8 @@ pub struct Fetch<'a> {
     /// The timeline to read. If this is `None`, the target must have only one timeline.
     pub timeline: Option<ClusterTimeline>,
     pub identities: Identities,
-    /// Where downloads and the plaintext of an encrypted backup go, in files without a name.
+    /// The directory for downloads, and for the plaintext of an encrypted backup. Both are stored
+    /// in anonymous temporary files.
     pub directory: &'a Path,
     /// Shows the operator which files were chosen, and which requests are retried.
     pub notify: fn(String),
@@ -248,12 +249,13 @@ impl Fetch<'_> {
         let reaches =
             |name: FileName| matches!(self.until, Some(Moment::Revision(revision)) if name.revision >= revision);
         if reaches(base) {
-            // An earlier backup with its archive is more exact, because this backup may have later
-            // changes to users, which do not raise the revision. So use this backup alone only if
-            // no older files are left to list.
+            // Prefer an earlier backup with its archive, which is more exact. This backup may
+            // include later changes to users, because those do not raise the revision. So use this
+            // backup alone only if no older files are left to list.
             return Ok(catalog.is_complete().then_some(RestorePlan { base, archives: Vec::new() }));
         }
-        // A file is named after its last change, so the one that passes the moment is needed, too.
+        // A file is named after its last change. So the first file that reaches the wanted revision
+        // is also needed.
         let runs = take_through(catalog.listing.chain(&base), |run| reaches(run.last.name));
         let archives = take_through(catalog.scan.files_of(&runs).await?, |file| reaches(file.name));
         Ok(Some(RestorePlan { base, archives }))
@@ -369,7 +371,8 @@ impl Fetch<'_> {
 }
 
 /// Fails if an earlier backup has a higher revision than the newest state. A cluster that takes
-/// only manual backups cannot notice a rollback, so they stay in one timeline.
+/// only manual backups cannot notice a rollback, so its backups from before and after the rollback
+/// stay in one timeline.
 fn check_no_rollback(Catalog { scan, listing, .. }: &Catalog<'_>, base: FileName) -> Result<(), Error> {
     let revision = listing.end(&base).revision;
     match listing.backup_names().rfind(|old| old.index < base.index && old.revision > revision) {

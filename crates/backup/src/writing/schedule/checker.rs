@@ -1,8 +1,8 @@
 //! The leader's task that checks the target and deletes expired backups.
 //!
-//! A *check* lists all files without reading them. It compares them with the replicated
-//! [`StatusRecord`] of the backups, records the gaps and the damaged files that it finds, and then
-//! applies the retention.
+//! A *check* lists all files without reading them. It compares the files with the replicated
+//! [`StatusRecord`] of the backups, and records any gaps and damaged files. Then it deletes the
+//! files that are older than the retention period.
 //!
 //! A new leader's takeover of the [timeline](crate::listing::timeline) has *settled* once any
 //! previous writer has had time to notice it.
@@ -29,18 +29,18 @@ use crate::{
 /// The time between two checks of a small target, unless the backup interval is shorter.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A failed check is repeated after this delay. The rate limit may add to that, but at most
+/// A failed check is retried after this delay. The rate limit may extend the delay, but by at most
 /// `RETRY_PAUSE_FACTOR` times the duration of the failed check.
 const RETRY_DELAY: Duration = Duration::from_secs(15);
 const RETRY_PAUSE_FACTOR: u32 = 10;
 
-/// Limits the rate of checks: they list this many files per backup interval, or per hour if that is
-/// shorter. The default retention has about 125,000.
+/// The rate limit for checks. They list at most this many files per backup interval, or per hour if
+/// the interval is longer. With the default retention, a target has about 125,000 files.
 const FILES_PER_INTERVAL: f64 = 150_000.0;
 const INTERVAL_MAX: Duration = Duration::from_secs(3600);
 
-/// A deletion lists this many runs of files at a time. A run spans at most one hour, so this bounds
-/// its memory.
+/// A deletion lists this many runs of files at a time. A run spans at most one hour, so this limit
+/// bounds the deletion's memory usage.
 const BATCH_RUNS: usize = 16;
 
 pub struct Checker<'a> {
@@ -49,8 +49,8 @@ pub struct Checker<'a> {
 }
 
 impl Checker<'_> {
-    /// Checks periodically, even while uploads fail. A new backup or policy starts a check as
-    /// soon as the rate allows, and a sign of damage starts one at once.
+    /// Checks the target periodically, even while uploads fail. A new backup or policy starts a
+    /// check as soon as the rate limit allows. A sign of damage starts a check immediately.
     pub async fn run(&self) {
         let leader = self.leader;
         let scheduler = leader.scheduler;
@@ -72,7 +72,8 @@ impl Checker<'_> {
             if let Err(error) = &outcome {
                 warn!(%error, "cannot check the backups or delete old ones; retrying");
                 due = Instant::now() + interval.min(RETRY_DELAY);
-                // The status shows the error until then, so a retry may exceed the usual rate.
+                // The status shows the error until a check succeeds, so a retry may exceed the
+                // usual rate limit.
                 earliest = earliest.min(due + RETRY_PAUSE_FACTOR * began.elapsed());
             } else if let Some(settles_at) = self.writer.settles_at().await.filter(|time| *time > began) {
                 due = due.min(settles_at);
@@ -94,12 +95,14 @@ impl Checker<'_> {
         let clusters = target.clusters().await?;
         leader.record.lock().set_other_clusters(clusters.into_iter().filter(|id| *id != leader.cluster_id));
 
-        // A listing is not atomic. It may have a later file without its predecessor, so it ignores
-        // all files after the head, which is the newest file that the leader has verified so far.
+        // A listing is not atomic, so it may include a new file but miss that file's predecessor.
+        // The check therefore ignores all files after the *head*, which is the newest file that the
+        // leader has verified so far.
         let before = leader.record.lock().clone();
         let head = leader.head();
         let journal = source.journal();
-        // The journal holds the unarchived changes, so the archive must reach its start.
+        // The journal holds the unarchived changes, so the archive must reach the start of the
+        // journal.
         let archived = if journal.is_recording { Some(Hash::of(journal.start)) } else { None };
         let time = leader.now();
         let mut filter = FileFilter::new(&before, head, &timelines);
@@ -109,7 +112,8 @@ impl Checker<'_> {
         };
         let listing = leader.scan(target).list_split(archived.as_slice(), select).await?;
         self.writer.forget(filter.empty_timelines).await;
-        // A later leader may have deleted files.
+        // Confirm that this member is still the leader, because a later leader may have deleted
+        // files during the listing.
         leader.confirm().await?;
         if leader.timeline_id() != head.id {
             return Ok(());
@@ -128,15 +132,16 @@ impl Checker<'_> {
         }
     }
 
-    /// Returns the policy by which files expire. There is none until a previous writer of the
-    /// timeline has had time to notice this leader, and the policies of all voters are known.
+    /// Returns the policy that determines which files expire. Returns `None` until any previous
+    /// writer of the timeline has had time to notice this leader, and the policies of all voters
+    /// are known.
     async fn settled_policy(&self) -> Option<BackupPolicy> {
         let is_settled = self.writer.settles_at().await.is_none_or(|time| time <= Instant::now());
         if is_settled { self.leader.scheduler.source.read_settings(BackupPolicy::agreed) } else { None }
     }
 
-    /// Records what a listing can restore. When the listing began, the record was `before`, and the
-    /// archive had to reach the hash `archived`.
+    /// Records what can be restored from the files in a listing. `before` is the record when the
+    /// listing began, and `archived` is the hash that the archive had to reach at that time.
     fn record_coverage(&self, listing: &Listing, before: &StatusRecord, archived: Option<Hash>) {
         let leader = self.leader;
         let mut record = leader.record.lock();
@@ -159,7 +164,8 @@ impl Checker<'_> {
         }
     }
 
-    /// Deletes the files before `first_kept`, if the `policy` that has chosen it still applies.
+    /// Deletes the files before `first_kept`, if `policy`, which determined that file, still
+    /// applies.
     async fn expire(
         &self,
         target: &Target,
@@ -199,8 +205,9 @@ struct FileFilter<'a> {
     /// The record when the listing began.
     before: &'a StatusRecord,
     head: Head,
-    /// The timelines that are marked as deleted. One is removed if it has a file that this timeline
-    /// has not inherited: its deletion has not happened yet, or the files were put back.
+    /// The timelines that are marked as deleted. A timeline is removed from this set if it has a
+    /// file that the current timeline has not inherited. Either the timeline has not been deleted
+    /// yet, or its files were put back.
     deleted_timelines: BTreeSet<TimelineId>,
     /// The timelines that are no longer written, and have had no file in the listing so far.
     empty_timelines: BTreeSet<TimelineId>,

@@ -58,7 +58,8 @@ use crate::{
     Target,
 };
 
-/// The limit for archiving at a clean stop. The whole stop may take 5 s.
+/// The timeout for archiving the journal during a graceful shutdown. The whole shutdown may take
+/// 5 s.
 const STOP_TIMEOUT: Duration = Duration::from_millis(4500);
 
 /// How often a leader without a schedule checks that the journal is off.
@@ -70,7 +71,7 @@ const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Stops the journal, and discards its changes.
 const JOURNAL_OFF: JournalChange = JournalChange::Reset { bytes_max: 0 };
 
-/// Where this member writes backups while it leads. The member must also announce a
+/// Where this member writes backups while it is the leader. The member must also announce a
 /// [`BackupPolicy`].
 #[derive(Debug)]
 pub struct Schedule {
@@ -84,7 +85,7 @@ pub struct Schedule {
 /// How often the leader reads all retained files again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum VerifyInterval {
-    /// Once per retention, so it reads about as much as it writes.
+    /// Once per retention period, so the leader reads about as much as it writes.
     Retention,
     Every(Duration),
     Never,
@@ -95,7 +96,7 @@ impl Schedule {
     /// hung target never hold up clients. Awaiting the returned future stops the schedule.
     ///
     /// Dropping the future ends the thread without archiving the last writes, because the member
-    /// may have stopped for a corrupt state.
+    /// may have stopped due to a corrupt state.
     pub fn start(
         self,
         source: BackupSource,
@@ -117,7 +118,8 @@ impl Schedule {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         thread::Builder::new().name("backup".to_owned()).spawn(move || {
             runtime.block_on(run);
-            // This comes first, because dropping the runtime waits for a hung disk.
+            // Report the end of the thread before the runtime is dropped, because dropping it waits
+            // for a hung disk.
             drop(running);
         })?;
 
@@ -282,8 +284,8 @@ impl Scheduler {
         }
     }
 
-    /// Reports when the log is short of space on a disk that it shares with backups. Followers do
-    /// so too, because they keep the backups from their time as leader.
+    /// Reports when the log is short of space on a disk that it shares with backups. Followers
+    /// check this too, because they still have the backups that they wrote as the leader.
     async fn observe_disk(&self) {
         let Location::Path(path) = &self.schedule.location else { return };
         loop {
@@ -313,8 +315,8 @@ impl Scheduler {
         self.target.get_or_try_init(|| Target::open(&self.schedule.location, Retries::Brief)).await
     }
 
-    /// Returns the hour from which a listing includes the last backup, the newest archive file and
-    /// the next archive file.
+    /// Returns the hour at which a listing must start to include the last backup, the newest
+    /// archive file and the next archive file.
     fn newest_since(&self, record: &StatusRecord) -> Time {
         let mut earliest = self.source.now();
         for name in record.newest_files() {
@@ -359,7 +361,8 @@ impl Scheduler {
     }
 
     /// Fails unless the target has room for `wanted`. If the target shares the log's disk, enough
-    /// space must remain for the store to double, because no backup is deleted before it expires.
+    /// space must remain for the store to double in size. That space could not be reclaimed later,
+    /// because no backup is deleted before it expires.
     async fn check_room(&self, target: &Target, wanted: DiskAmount) -> Result<(), Error> {
         let url = target.url("");
         let room = target.room(&self.log, self.snapshot_bytes() + self.source.size_bytes()).await?;
@@ -371,8 +374,8 @@ impl Scheduler {
         }
     }
 
-    /// Estimates the size of a snapshot, which also contains the journal. The journal counts as at
-    /// least the size that triggers an early upload.
+    /// Estimates the size of a snapshot, which also contains the journal. The estimate assumes that
+    /// the journal has at least the size that triggers an early upload.
     fn snapshot_bytes(&self) -> u64 {
         let journal_bytes = self.source.journal().size_bytes.max(archiver::FILE_BYTES);
         self.source.size_bytes() + self.source.long_history_bytes() + journal_bytes
