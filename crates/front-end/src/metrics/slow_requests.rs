@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// A finished request, as the log shows it. It has no value and no credential.
+/// A finished request, as the log shows it. It contains no values and no credentials.
 #[derive(Debug)]
 pub struct LoggedRequest {
     pub protocol: &'static str,
@@ -41,9 +41,9 @@ impl fmt::Display for LoggedRequest {
 /// The slow requests since the last line in the log.
 #[derive(Debug)]
 pub struct SlowRequests {
-    /// A request that takes longer is slow: `--slow-request-threshold`.
+    /// A request that takes longer than this is slow. `--slow-request-threshold` sets it.
     pub threshold: Duration,
-    /// Their number, and the slowest one.
+    /// The number of slow requests, and the slowest of them.
     found: Mutex<Option<(u64, LoggedRequest)>>,
 }
 
@@ -54,7 +54,7 @@ impl Default for SlowRequests {
 }
 
 impl SlowRequests {
-    /// Counts a slow request. It calls `describe` only if this is the slowest so far.
+    /// Counts a slow request. Calls `describe` only if this request is the slowest so far.
     pub(super) fn add(&self, duration: Duration, describe: impl FnOnce() -> LoggedRequest) {
         let mut found = self.found.lock();
         *found = Some(match found.take() {
@@ -68,7 +68,7 @@ impl SlowRequests {
         self.found.lock().is_none()
     }
 
-    /// Returns their number and the slowest one, and starts again.
+    /// Returns the number of slow requests and the slowest of them, and resets the count.
     pub(crate) fn take(&self) -> Option<(u64, LoggedRequest)> {
         self.found.lock().take()
     }

@@ -1,7 +1,7 @@
-//! What a request is about, for the log and the table of clients.
+//! The key or command of a request, as the log and the table of clients show it.
 //!
-//! Few requests are ever shown. So a request only borrows what it has anyway, and the key is
-//! extracted on demand.
+//! Only a few requests are ever shown. So a `Subject` only refers to data that the request already
+//! has, and the key is extracted on demand.
 
 use std::borrow::Cow;
 
@@ -11,7 +11,7 @@ use hyper::Uri;
 /// The log shows at most this much of a key.
 const LOGGED_BYTES_MAX: usize = 64;
 
-/// Returns the name of a Redis command, and its first key or an empty one.
+/// Returns the name of a Redis command and its first key. The key is empty if the command has none.
 type DescribeCommand = fn(&[Bytes]) -> (&'static str, &[u8]);
 
 /// Where to find the first key or the prefix of a request.
@@ -19,15 +19,16 @@ type DescribeCommand = fn(&[Bytes]) -> (&'static str, &[u8]);
 pub enum Subject<'a> {
     None,
     Key(Bytes),
-    /// The target of an HTTP request, and the function that returns its key or an empty one.
+    /// The target of an HTTP request, and a function that extracts the key from it. The key is
+    /// empty if the request has none.
     Target(&'a Uri, fn(&Uri) -> Vec<u8>),
     /// The arguments of a Redis command.
     Command(&'a [Bytes], DescribeCommand),
 }
 
 impl Subject<'_> {
-    /// Returns the name of the request and its key, which is empty if it has none. The name is
-    /// `operation`, unless the protocol has a more exact one.
+    /// Returns the name of the request and its key, which is empty if the request has no key. The
+    /// name is `operation`, unless the protocol has a more specific name.
     pub(super) fn describe(&self, operation: &'static str) -> (&'static str, Cow<'_, [u8]>) {
         match self {
             Subject::None => (operation, Cow::default()),
@@ -43,8 +44,9 @@ impl Subject<'_> {
 
 /// Returns the part of a key that the log may show, followed by `*` if there is more.
 ///
-/// Session IDs and tokens are often parts of keys. So this keeps the first segment, or two after a
-/// leading slash. A segment counts only if a `/` or a `:` ends it, because the last one is the ID.
+/// Keys often contain session IDs and tokens, which must not be logged. So this keeps only the
+/// first segment, or the first two after a leading slash. A segment is shown only if it ends with
+/// `/` or `:`, because the last segment is usually the ID.
 pub(super) fn redact(key: &[u8]) -> String {
     let separators_max = if key.starts_with(b"/") { 3 } else { 1 };
     let separators = (0..key.len().min(LOGGED_BYTES_MAX)).filter(|index| matches!(key[*index], b'/' | b':'));

@@ -1,12 +1,14 @@
-//! Finds the parts that have made requests slow, from the delays that the members have measured.
+//! Finds the causes of slow requests, from the delays that the members have measured. A cause is a
+//! *part* of the cluster, such as a disk, a process or a link.
 //!
-//! A write at a follower waits for two round trips and up to two fsyncs. So a delay is *long* for a
-//! request if it is a quarter of the request's time. A part is *slow* if its median is long for a
-//! request at the threshold, or if one sample has exceeded the threshold by itself.
+//! A write at a follower waits for four delays in a row: two round trips and up to two fsyncs. So a
+//! delay is *long* for a request if it exceeds a quarter of the request's duration. A part is
+//! *slow* if its median delay exceeds a quarter of the slow request threshold, or if a single
+//! sample exceeds the whole threshold.
 //!
 //! For example, a write takes 800 ms at member 1, the leader, and the fsyncs of member 2 take
-//! 700 ms. That is no cause while member 3 is fast, because members 1 and 3 are a quorum. If member
-//! 3 is slow or silent, too, both are causes.
+//! 700 ms. Member 2's disk is not the cause as long as member 3 is fast, because members 1 and 3
+//! form a quorum. If member 3 is also slow or does not respond, both followers are causes.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,8 +25,9 @@ const DELAYS_PER_REQUEST: u64 = 4;
 /// window of 16 MiB.
 const FSYNCS_PER_ACKNOWLEDGEMENT: u64 = 5;
 
-/// A pause stretches all that it interrupts, and a late tick shows only a part of it. So a pause
-/// takes the blame for a delay of up to this many times its length.
+/// A process pause lengthens every operation that it interrupts, and a late tick reveals only a
+/// part of the pause. So a delay of up to this many times the measured pause is attributed to the
+/// pause.
 const PAUSE_FACTOR: u64 = 3;
 
 /// The verdict names at most this many slow parts.
@@ -41,13 +44,13 @@ pub enum Part {
     Queue(MemberId, MemberId),
     /// A voter whose delays are unknown.
     Silent(MemberId),
-    /// A time without a leader: an election, or a broken link to the leader.
+    /// A period without a leader, caused by an election or a broken link to the leader.
     NoLeader,
 }
 
 /// The parts that were slow, each with its longest delay in milliseconds.
 pub struct Causes {
-    /// The member that logs them, or `None` in the verdict.
+    /// The member that logs these causes, or `None` if they are for the verdict.
     id: Option<MemberId>,
     millis: BTreeMap<Part, u64>,
 }
@@ -93,7 +96,8 @@ impl DelayEvidence {
 
     /// Returns the parts for which a request of this duration may have waited.
     pub fn explain(&self, duration: Duration) -> Causes {
-        // Without a leader, any link may matter. Otherwise only those to the leader do.
+        // Without a leader, any link may matter. With a leader, only the links to the leader
+        // matter.
         let matters = |peer| self.leader.is_none_or(|leader| leader == peer);
         let parts_of = |id| self.parts_of(id, matters, millis(duration) / DELAYS_PER_REQUEST);
 
@@ -109,8 +113,8 @@ impl DelayEvidence {
         Causes { id: Some(self.id), millis: found }
     }
 
-    /// Returns the parts of member `id` that have a long median, or a sample of `long_millis`. It
-    /// looks only at the links to the peers that `matters` selects.
+    /// Returns the parts of member `id` whose median delay is long, or that have a sample above
+    /// `long_millis`. Considers only the links to the peers that `matters` selects.
     fn parts_of(&self, id: MemberId, matters: impl Fn(MemberId) -> bool, long_millis: u64) -> BTreeMap<Part, u64> {
         let Some(delays) = self.delays.get(&id) else { return self.parts_of_silent(id, long_millis) };
         let mut candidates = vec![(Part::Process(id), delays.pause, id), (Part::Disk(id), delays.fsync, id)];
@@ -142,8 +146,8 @@ impl DelayEvidence {
     }
 
     /// Returns how much longer the leader has waited for a follower's acknowledgements than the
-    /// round trip and the follower's disk explain. A round trip alone misses a saturated link if
-    /// the entries queue at the leader.
+    /// round trip and the follower's disk can explain. This reveals a saturated link. The
+    /// round-trip time alone does not, if the entries queue at the leader.
     fn queueing_delay(&self, leader: MemberId, follower: MemberId) -> Option<Delay> {
         let at_leader = self.delays.get(&leader)?;
         let wait = at_leader.acknowledgements.get(&follower)?;
@@ -157,7 +161,8 @@ impl DelayEvidence {
         Some(Delay { median_millis: excess(|delay| delay.median_millis).min(max_millis), max_millis })
     }
 
-    /// Returns the parts of a member without a report. A saturated link may have delayed the report.
+    /// Returns the slow parts of a member that has sent no report. They include this member's link
+    /// to it, if that link is slow, because a saturated link may have delayed the report.
     fn parts_of_silent(&self, id: MemberId, long_millis: u64) -> BTreeMap<Part, u64> {
         let mut parts = self.parts_of(self.id, |peer| peer == id, long_millis);
         parts.retain(|part, _| *part == Part::Link(self.id, id));

@@ -1,7 +1,7 @@
 //! The task that tells the operator about slow requests and rejected connections.
 //!
-//! It wakes once per second. Requests never wait for it, and it logs nothing on a healthy member.
-//! `docs/design/front-end/diagnosis.md` has the reasons.
+//! The task wakes once per second. Requests never wait for it, and it logs nothing on a healthy
+//! member. `docs/design/front-end/diagnosis.md` explains the design.
 
 mod causes;
 mod connection_limit;
@@ -24,10 +24,10 @@ use crate::Api;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The shortest time between two lines of the same kind.
+/// The shortest time between two log lines of the same kind.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A line waits this long, so that all members have sampled the same incident.
+/// A log line is delayed by this long, so that all members have sampled the same incident.
 const SETTLING_TIME: Duration = Duration::from_secs(2);
 
 /// The table of clients begins a new period after this many samples.
@@ -49,13 +49,15 @@ pub async fn run(api: Arc<Api>) {
         elections.sample(api.service.leadership());
         let slow_parts = causes::slow_parts(api.service.id(), api.service.delays(), slow_requests.threshold);
         if schedule.is_due(!slow_requests.is_empty(), slow_parts.parts(), Instant::now()) {
-            // The line waits for the other members, which must not delay the samples.
+            // Writing the log line waits for the other members' reports. It runs in a separate
+            // task, so that it does not delay the samples.
             tokio::spawn(log(api.clone(), elections.last.clone()));
         }
     }
 }
 
-/// Describes the overload and the slowest parts of the members that have sent these reports, if any.
+/// Describes which of the reporting members are overloaded, and their slowest parts. Returns `None`
+/// if there is nothing to describe.
 pub fn describe_slow_parts(api: &Api, reports: HealthReports) -> Option<String> {
     let shedding = reports.iter().filter(|(_, report)| report.sheds_writes);
     let mut notes = Vec::from_iter(shedding.map(|(id, _)| format!("member {id} is rejecting excess writes")));
@@ -74,8 +76,8 @@ pub fn describe_slow_parts(api: &Api, reports: HealthReports) -> Option<String> 
 
 /// Decides when to log a line.
 ///
-/// Slow requests are logged for as long as they occur. A slow part alone is logged only when it
-/// becomes slow, so that a distant peer causes only one line.
+/// Slow requests are logged for as long as they occur. Without slow requests, a slow part is logged
+/// only when it becomes slow. So a distant peer causes only one log line.
 #[derive(Default)]
 struct WarningSchedule {
     slow_parts: BTreeSet<Part>,
@@ -103,7 +105,8 @@ impl WarningSchedule {
 async fn log(api: Arc<Api>, election: Option<Range<Instant>>) {
     let threshold = api.metrics.requests.slow.threshold;
     let slow_requests = api.metrics.requests.slow.take();
-    // These fail only if the member is stopping or overloaded. It then reports what it knows itself.
+    // These calls fail only if the member is stopping or overloaded. The log line then uses only
+    // the member's own delays.
     let (reports, status) = tokio::join!(api.service.health_reports(), api.service.node_status());
     let reports = reports.unwrap_or_default();
     let members = status.map(|status| status.members).unwrap_or_default();
