@@ -21,8 +21,8 @@ use super::http2_frame::{CONTINUATION, DATA, FRAME_HEAD_BYTES, FrameHead, HEADER
 /// The highest bit of a stream ID is reserved (RFC 9113, §4.1).
 const STREAM_ID_MASK: u32 = u32::MAX >> 1;
 
-/// The size of a batch when the budget is exhausted. Reading must go on, because requests may need
-/// further frames to finish and free their memory.
+/// The size of a batch when the budget is exhausted. Reading must continue even then, because
+/// requests may need further frames to finish and free their memory.
 const BATCH_BYTES_MIN: usize = 16 << 10;
 const BATCH_BYTES_MAX: usize = 1 << 20;
 
@@ -41,9 +41,9 @@ pub fn stream_bytes(headers: usize) -> usize {
 pub struct ReceiveBuffer {
     /// What the handlers have read, and the charge for what h2 still buffers.
     pub consumption: Arc<Consumption>,
-    /// The memory of what has arrived since the last [`ReceiveBuffer::update`].
+    /// The memory usage of the data that has arrived since the last [`ReceiveBuffer::update`].
     received_bytes: usize,
-    /// The most that the frames of the current batch take once they are decoded.
+    /// An upper bound on the memory that the frames of the current batch use once they are decoded.
     pub batch_bytes: usize,
     /// The part of the next frame's head that has arrived.
     head: Vec<u8>,
@@ -54,7 +54,8 @@ pub struct ReceiveBuffer {
     last_stream: u32,
     /// The DATA frames since the last [`ReceiveBuffer::update`].
     data_frames: usize,
-    /// Covers h2's table of frames. It holds a whole batch at once, and never shrinks.
+    /// The charge for h2's table of frames. That table holds a whole batch at once, and never
+    /// shrinks.
     frame_table: Charge,
 }
 
@@ -105,8 +106,8 @@ impl ReceiveBuffer {
         self.head.clear();
         self.bytes_to_skip = length;
         if matches!(kind, HEADERS | CONTINUATION) {
-            // With HPACK, each byte may be a header. A request has its own charge, but trailers do
-            // not.
+            // With HPACK compression, each byte may decode to a whole header. A request has its own
+            // charge, but trailers do not, so they are counted here.
             self.batch_bytes += stream_bytes(length);
             // A request's `CONTINUATION` frames count as trailers too, which only overestimates.
             let is_trailers = stream <= self.last_stream;

@@ -18,7 +18,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// A gRPC client gives up on a connection attempt after this time.
 const HTTP2_WAIT_MAX: Duration = Duration::from_secs(20);
 
-/// Bounds the memory of connections, which have no budget yet.
+/// Bounds the memory usage of connections, because the memory budget does not exist yet.
 const CONNECTIONS_MAX: usize = 1024;
 
 const WAITING: &str =
@@ -27,7 +27,7 @@ const WAITING: &str =
 /// The client port of a member that is starting.
 #[derive(Clone)]
 pub struct Starting {
-    /// Why the member waits, or `None` while it does not.
+    /// The reason why the member is waiting to start, or `None` if it is not waiting.
     pub wait_reason: watch::Receiver<Option<String>>,
     /// Whether the client port has TLS.
     pub has_tls: bool,
@@ -36,7 +36,7 @@ pub struct Starting {
 }
 
 impl Default for Starting {
-    /// Returns a port that never gives a reason.
+    /// Returns a port without TLS that never reports a wait reason.
     fn default() -> Self {
         Starting { wait_reason: watch::channel(None).1, has_tls: false, allows_certificate_login: false }
     }
@@ -49,8 +49,9 @@ impl Starting {
         raftkv_net::serve(listeners, tls, self, limits, Default::default(), started).await;
     }
 
-    /// Returns why this member waits, if the client may know that. The reason names peers and
-    /// files. The users are not loaded yet, so with TLS only a certificate can prove the right.
+    /// Returns why this member is waiting, if the client is allowed to know. The reason is
+    /// sensitive, because it names peers and files. The users are not loaded yet, so on a port with
+    /// TLS, a client can prove that it is `root` only with a certificate.
     fn reason_for(&self, connection: &Connection) -> Option<String> {
         let is_root = self.allows_certificate_login && connection.client_name() == Some(ROOT);
         if is_root || !self.has_tls || connection.is_exempt() { self.wait_reason.borrow().clone() } else { None }
@@ -66,7 +67,8 @@ impl Protocol for Starting {
             Ok(Ok(request)) if request.starts_with(b"GET /livez") => {
                 connection.finish(b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 3\r\n\r\nok\n").await;
             }
-            // Without a handshake, a gRPC balancer skips this member.
+            // Leave the HTTP/2 handshake unanswered, so that a gRPC load balancer skips this
+            // member.
             Ok(Ok(first)) if WireProtocol::of(first) == Some(WireProtocol::Http2) => {
                 timeout(HTTP2_WAIT_MAX, started.cancelled()).await.ok();
             }
@@ -89,16 +91,19 @@ impl Protocol for Starting {
         connection.finish(ApiError::connection_rejected(why).raw().as_bytes()).await;
     }
 
-    /// Only HTTP/1 gets a response here, so a TLS client that offers both versions gets HTTP/1.
+    /// A starting member responds only to HTTP/1, so a TLS client that offers both versions gets
+    /// HTTP/1.
     fn prefers_http1(&self) -> bool {
         true
     }
 }
 
-/// Returns the 503 for the first bytes of a request, in the error format of its path.
+/// Returns the 503 response for a request, given its first bytes. The request's path determines the
+/// error format.
 fn unavailable(request: &str, wait_reason: Option<String>) -> String {
-    // A joining member quotes this response in its own reason. Two members that wait for each other
-    // would otherwise nest their reasons, and log a new one after each attempt.
+    // Discovery requests do not get the reason, because a joining member quotes this response in
+    // its own wait reason. Two members that wait for each other would otherwise nest their reasons,
+    // and log a new reason after each attempt.
     let message = match wait_reason.filter(|_| !request.starts_with("GET /v1/discovery")) {
         Some(reason) => format!("not applied: this member is waiting to start: {reason}"),
         None => WAITING.to_owned(),
