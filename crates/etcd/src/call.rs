@@ -74,8 +74,9 @@ impl GrpcCall<'_> {
         self.encoding.encode(&account, &response, false).map(CallResponse::Response)
     }
 
-    /// Like [`GrpcCall::unary`], but sends a long range while it is read. Changes the operation
-    /// in the metrics to `List` if the request is for more than one key.
+    /// Like [`GrpcCall::unary`], but streams the response for a long range while the range is being
+    /// read. Changes the operation in the metrics to `List` if the request is for more than one
+    /// key.
     pub async fn range<F>(
         mut self,
         handler: impl FnOnce(EtcdServices, RangeRequest) -> F,
@@ -139,7 +140,8 @@ impl GrpcCall<'_> {
         Ok(self.stream(responses, charge))
     }
 
-    /// Decodes the only request, and adds its key to `label`. The body's charge covers its memory.
+    /// Decodes the call's single request, and adds its key to `label`. The request's memory is
+    /// charged to the body.
     async fn request<Req: Message>(&mut self, label: &mut RequestLabel<'_>) -> Result<Req, Status> {
         self.check_leader().await?;
         let CallInput::Request(body) = &mut self.input else { unreachable!("the method has one request") };
@@ -202,8 +204,9 @@ async fn next_part(rest: &mut ListParts) -> Option<Result<RangeResponse, Status>
     Some(page.map(|page| RangeResponse { more: page.more && rest.is_done(), ..convert::range_response(None, page) }))
 }
 
-/// Returns one gRPC message in parts. Concatenated protobuf messages decode as one, with their
-/// lists joined. The length comes first, so the range is read twice.
+/// Returns one gRPC message in parts. This works because concatenated protobuf messages decode as a
+/// single message, with their repeated fields joined. The message starts with its length, so the
+/// range is read twice: first to measure it, and then to send it.
 async fn long_grpc_range(first: RangeResponse, mut rest: ListParts) -> Result<CallResponse, Status> {
     let mut length = first.encoded_len();
     let mut measured = rest.preview();
@@ -223,8 +226,9 @@ async fn long_grpc_range(first: RangeResponse, mut rest: ListParts) -> Result<Ca
     Ok(CallResponse::Long { size_bytes: prefix.len() as u64 + u64::from(length), parts })
 }
 
-/// Returns one JSON object with its length, for which the range is read twice. Without a length,
-/// each part would be an HTTP chunk, and some clients take a chunk for a whole message.
+/// Returns one JSON object with its length. The range is read twice, first to compute that length.
+/// Without a length, each part would be an HTTP chunk, and some clients mistake a chunk for a whole
+/// message.
 async fn long_json_range(first: RangeResponse, rest: ListParts, account: Account) -> Result<CallResponse, Status> {
     let measured = json_parts(first.clone(), rest.preview(), account.clone());
     let size_bytes = measured.try_fold(0, async |bytes, part| Ok(bytes + part.len() as u64)).await?;

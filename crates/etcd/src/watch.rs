@@ -5,7 +5,7 @@
 //!
 //! - A *fragment* is a response with a part of one large revision. The client joins the fragments.
 //! - A *progress notification* tells an idle watcher the revision that it has reached.
-//! - A *progress request* asks for such a revision for all watchers of the stream.
+//! - A *progress request* asks for the revision that all watchers of the stream have reached.
 
 use std::collections::{HashMap, HashSet};
 use std::future::pending;
@@ -32,18 +32,18 @@ use crate::{EtcdServices, Messages, Queued, error};
 /// How often per progress interval a stream looks for idle watchers.
 const IDLE_CHECKS: u32 = 10;
 
-/// A response ends at this size if the client accepts fragments.
+/// If the client accepts fragments, a response ends when it reaches this size.
 const FRAGMENT_BYTES: usize = 1 << 20;
 
-/// On the gateway, the earlier changes of a resumed watch follow its confirmation after this time, so
-/// that a proxy does not merge the two responses. etcd takes up to 100 ms.
+/// The delay between the confirmation of a resumed watch and its past events, on the JSON gateway.
+/// It keeps a proxy from merging the two responses. etcd's own delay is up to 100 ms.
 const RESUME_DELAY: Duration = Duration::from_millis(50);
 
 /// How long a resumed watch on the gateway waits for a restarted member to catch up.
 const CATCH_UP_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// A stream remembers the IDs of ended watchers: as many as it has running watchers, plus this
-/// number.
+/// Bounds the IDs of ended watchers that a stream remembers. The limit is the number of its running
+/// watchers, plus this number.
 const ENDED_MAX: usize = 256;
 
 /// Memory for an event in a response, besides its key and values.
@@ -83,11 +83,13 @@ struct WatchStream {
     ended: HashSet<i64>,
     next_id: i64,
     ready: ReadyQueue,
-    /// The watcher that has sent a fragment. It continues first, as clientv3 expects.
+    /// The watcher that has sent a fragment. Its remaining fragments are sent before any other
+    /// response, as clientv3 expects.
     fragmented: Option<i64>,
     /// The progress request that is being served.
     progress: Option<PendingProgress>,
-    /// Progress requests that wait until the store reaches the start of all watchers.
+    /// The number of progress requests that wait until the store reaches the start revision of
+    /// every watcher.
     waiting_progress: usize,
     /// The watchers that are due for a progress notification.
     idle: Vec<i64>,
@@ -95,8 +97,8 @@ struct WatchStream {
     idle_check: Option<Instant>,
 }
 
-/// A progress request. Its response follows all events up to `revision`, and precedes all later
-/// ones: a reconnecting client resumes after that revision, and would otherwise miss or repeat
+/// A progress request. Its response must follow all events up to `revision`, and precede all later
+/// events. A reconnecting client resumes after that revision, and would otherwise miss or repeat
 /// events.
 struct PendingProgress {
     revision: u64,
@@ -109,7 +111,8 @@ struct Watch {
     watcher: Watcher,
     /// The request, without its keys.
     options: WatchCreateRequest,
-    /// The revision in the response that confirmed the watcher. Changes up to there precede it.
+    /// The revision in the response that confirmed the watcher. Changes up to this revision were
+    /// made before the watcher was created.
     created_at: u64,
     last_sent: Instant,
     /// Puts the watcher into the stream's queue.
@@ -184,8 +187,9 @@ impl WatchStream {
         }
     }
 
-    /// Creates a watcher. By default, it starts after the revision at which its request arrived,
-    /// because clients send their next write without waiting for the response.
+    /// Creates a watcher. By default, the watcher starts after the revision at which its request
+    /// arrived. Starting later could miss a write, because clients send their next write without
+    /// waiting for the response.
     async fn create(
         &mut self,
         mut request: WatchCreateRequest,
@@ -200,8 +204,9 @@ impl WatchStream {
         if request.start_revision == 0 && arrived_at.is_none() {
             self.wait_for_start().await?;
         } else if arrived_at.is_none() && matches!(self.encoding, Encoding::Json) {
-            // The changes that this member has missed also precede a resumed watch. If it cannot
-            // catch up in time, they are only sent separately, so that is no error.
+            // Catch up, so that the past events of a resumed watch include the changes that this
+            // member has missed. A timeout is not an error: those changes are then sent in separate
+            // responses.
             timeout(CATCH_UP_WAIT_MAX, self.etcd.api.service.caught_up()).await.ok();
         }
 
@@ -260,8 +265,8 @@ impl WatchStream {
         None
     }
 
-    /// Waits until the member has caught up. Only a stream without watchers times out, so that its
-    /// client tries another member.
+    /// Waits until the member has caught up. The wait times out only on a stream without watchers,
+    /// so that the client tries another member.
     async fn wait_for_start(&mut self) -> Result<(), Status> {
         if self.watches.is_empty() {
             return self.etcd.api.service.caught_up().await.map_err(|_| error::behind());
@@ -376,8 +381,9 @@ impl WatchStream {
             u64::MAX
         };
 
-        // The gateway sends the changes from before the watcher's creation together, as etcd does. A
-        // proxy would merge separate responses into one chunk, which some clients cannot parse.
+        // The gateway sends all changes from before the watcher's creation in one response, as etcd
+        // does. A proxy would merge separate responses into one chunk, which some clients cannot
+        // parse.
         let mut is_resuming = matches!(self.encoding, Encoding::Json) && revision <= watch.created_at;
         if is_resuming {
             revision_max = revision_max.min(watch.created_at);
@@ -415,7 +421,8 @@ impl WatchStream {
                 return Ok(Some(self.end(id, revision + 1)));
             }
 
-            // A read also stops after many changes of other keys, so go on until the response is full.
+            // A read also stops after it has skipped many changes of other keys. So keep reading
+            // until the response is full.
             if let Some(start) = start {
                 let end = watch.watcher.position();
                 is_resuming = start < end && end.revision <= revision_max;
