@@ -1,13 +1,15 @@
 //! Runs the commands that arrived together, and sends their replies in order.
 //!
-//! The [`Runner`] works in two phases. First it queues each command, and notes a [`PendingReply`]
-//! for it. A plain command goes into the service's [`Pipeline`], which decides on batches and read
-//! barriers. A script becomes a [`ScriptCall`]: an optimistic transaction that is retried after a
-//! conflict. So does a command that computes its write from a read, such as `EXPIRE … GT`. Then the
-//! runner *drains*: it waits for the results, and encodes the replies.
+//! The [`Runner`] works in two phases. First it queues each command, and records a [`PendingReply`]
+//! for the command. A plain command goes into the service's [`Pipeline`], which decides on batches
+//! and read barriers. A script becomes a [`ScriptCall`]: an optimistic transaction that is retried
+//! after a conflict. A command that computes its write from a read, such as `EXPIRE … GT`, also
+//! becomes a `ScriptCall`. Then the runner *drains* the queue: it waits for the results, and
+//! encodes the replies.
 //!
-//! Only one of the two queues is in use at a time, so that no command overtakes another. For
-//! example, `SET a 1, EVAL …` drains before it queues the script.
+//! Only one of the two queues, the pipeline or the script calls, is in use at a time, so that no
+//! command overtakes another. For example, with `SET a 1, EVAL …`, the runner drains the pipeline
+//! before it queues the script.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -87,7 +89,8 @@ struct Runner<'a> {
     pipeline: Pipeline<'a>,
     /// The commands without an encoded reply, in order, each with its latency measurement.
     pending: Vec<(PendingReply<'a>, RequestMeasurement<'a>)>,
-    /// Calls that have not run. While there are any, the pipeline's queue is empty.
+    /// The script calls that have not run yet. The pipeline's queue is empty while any call waits
+    /// here.
     calls: Vec<ScriptCall>,
     /// One empty slot for each `EXEC`. A queued operation borrows from its transaction, so the
     /// transaction must be stored outside the runner.
@@ -108,7 +111,7 @@ struct Runner<'a> {
 enum PendingReply<'a> {
     /// Needs the next result of the pipeline.
     Queued(ToReply<'a>),
-    /// The same for an `EXEC`, with the reply function of each command.
+    /// Like `Queued`, but for an `EXEC`, with the reply function of each command.
     Transaction(Vec<ToReply<'a>>),
     /// Needs the reply of the next call.
     Call,
@@ -138,13 +141,14 @@ impl<'a> Runner<'a> {
     /// Runs commands up to the first that may change the login, and sends the replies. Returns
     /// the number of commands that ran.
     async fn run_all(&mut self, commands: &'a [Vec<Bytes>]) -> io::Result<usize> {
-        // The commands have arrived together, so the latency of each includes those before it.
+        // The commands have arrived together, so each command's latency includes the commands
+        // before it.
         let mut count = 0;
         let started = Instant::now();
         for arguments in commands {
             let mut command = commands::find(arguments).and_then(|command| failover::restrict(self.client, command));
             let operation = match &command {
-                // A transaction counts as its `EXEC`.
+                // In the metrics, a transaction counts as one operation, its `EXEC`.
                 Ok(command) if self.client.queue.is_none() || command.has(Flag::Unqueued) => command.operation,
                 _ => Operation::Other,
             };
@@ -228,7 +232,8 @@ impl<'a> Runner<'a> {
                 Run::Stateless(run) => Ok(run(arguments)),
                 Run::Client(run) => {
                     if !command.has(Flag::Pipelined) {
-                        // `RESET` changes the encoding of later replies only.
+                        // Encode the earlier replies first, because `RESET` must change the
+                        // encoding of later replies only.
                         self.drain().await?;
                     }
                     Ok(run(self.client, arguments))
@@ -456,8 +461,8 @@ impl<'a> Runner<'a> {
         Ok(self.pipeline.next().await.expect("each operation has a result"))
     }
 
-    /// Yields at the end of a time slice. A pipeline of reads never waits, and would keep the
-    /// thread.
+    /// Yields at the end of a time slice. A pipeline of reads never waits, so it would otherwise
+    /// monopolize the thread.
     async fn yield_if_due(&mut self) {
         if self.last_yield.elapsed() > TIME_SLICE {
             tokio::task::yield_now().await;

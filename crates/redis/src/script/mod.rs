@@ -20,7 +20,8 @@ use super::errors::error_reply;
 use super::resp::Frame;
 use super::step::ReplyContext;
 
-/// The limits of [`may_join`]. More would not fit into a batch of scripts.
+/// The size limits that [`may_join`] checks. A larger command would not fit into a batch of
+/// scripts.
 const JOINING_ARGUMENTS_MAX: usize = 512;
 const JOINING_BYTES_MAX: usize = 60 << 10;
 
@@ -46,8 +47,9 @@ pub fn command_call(database: Database, command: &'static CommandSpec, arguments
     ScriptCall { database, run: Box::new(run), manages_cache: command.manages_script_cache() }
 }
 
-/// Returns whether a plain command or transaction may share the commit of the scripts before it. It
-/// then runs as a script, so it must be small, and its user must be able to read its keys.
+/// Returns whether a plain command or transaction may share the commit of the scripts before it.
+/// The command then runs as a script. So it must be small, and its user must have permission to
+/// read its keys.
 pub fn may_join<'c>(
     kv: Session<'_>,
     commands: impl IntoIterator<Item = (Database, &'static CommandSpec, &'c [Bytes])>,
@@ -70,8 +72,8 @@ pub fn may_join<'c>(
     true
 }
 
-/// Runs the calls from `first` on, in order. It may stop early, but returns at least one reply. The
-/// caller then calls it again for the rest.
+/// Runs the calls from `first` on, in order. May stop early, but returns at least one reply. The
+/// caller must then call this function again for the remaining calls.
 pub async fn run(
     pipeline: &mut Pipeline<'_>,
     scripts: &Arc<Scripts>,
@@ -87,7 +89,7 @@ pub async fn run(
     results.await.into_iter().map(|result| result.unwrap_or_else(error_reply)).collect()
 }
 
-/// What a script, or a command like it, works on.
+/// The context in which a script, or a script-like command, runs.
 pub struct CommandContext<'c, 't> {
     pub txn: &'c mut TxnContext<'t>,
     pub database: Database,
