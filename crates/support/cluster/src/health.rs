@@ -1,8 +1,9 @@
 //! What a member knows about its health.
 //!
-//! The node observes [`Symptom`]s. The service describes each one as a [`ClusterProblem`], because
-//! only it knows the commands and flags that its operators have. The node then sends the problems
-//! to other members in a [`HealthReport`], which is JSON in the peer protocol.
+//! The node observes [`Symptom`]s. The service turns each symptom into a [`ClusterProblem`] with
+//! advice, because only the service knows which commands and flags its operators have. The node
+//! then sends the problems to other members in a [`HealthReport`], which is encoded as JSON in the
+//! peer protocol.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,49 +20,52 @@ pub type HealthReports = BTreeMap<MemberId, HealthReport>;
 /// members.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct HealthReport {
-    /// The version of raftkv that it runs.
+    /// The version of raftkv that the member runs.
     pub version: String,
-    /// Its role.
+    /// The member's role.
     pub role: RaftRole,
-    /// Its current term.
+    /// The member's current term.
     pub term: u64,
     /// The leader, if it is known. JSON has 0 for `None`.
     #[serde(with = "crate::member_id::none_as_zero")]
     pub leader: Option<MemberId>,
-    /// Index of the last entry that it has applied.
+    /// Index of the last entry that the member has applied.
     pub applied: u64,
-    /// Whether its disk works. Only the leader can tell that a member is unreachable or stuck.
+    /// Whether the member's disk works. Only the leader can detect that a member is unreachable or
+    /// stuck.
     pub health: MemberHealth,
-    /// Whether its clients' writes fail for another reason, which `problems` names.
+    /// Whether writes at this member fail for a reason other than `health`. `problems` names that
+    /// reason.
     pub writes_fail: bool,
-    /// Whether it has rejected a write as busy within the last request timeout.
+    /// Whether the member has rejected a write as busy within the last request timeout.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub sheds_writes: bool,
-    /// The health of all members, if this one leads.
+    /// The health of all members, if this member is the leader.
     pub lags: Option<Lags>,
-    /// Why it receives no messages from a peer, by the peer's ID.
+    /// The errors that keep this member from receiving messages from a peer, by the peer's ID.
     pub connection_errors: BTreeMap<MemberId, ConnectionError>,
-    /// The peers that it cannot dial, and reaches through connections that they open. Version 0.6
+    /// The peers that this member cannot dial, and reaches through reverse connections. Version 0.6
     /// does not report this.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub reverse_peers: Vec<MemberId>,
-    /// The problems that it has found, other than unhealthy members.
+    /// The problems that this member has found, other than unhealthy members.
     pub problems: Vec<ClusterProblem>,
-    /// Its recent delays.
+    /// The member's recent delays.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub delays: Option<Delays>,
 }
 
-/// How long the parts of a member have recently made it wait.
+/// The delays that a member has recently measured in its disk, its process and its links.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delays {
-    /// The duration of a write to its log, with the fsync.
+    /// The duration of a write to the member's log, including the fsync.
     pub fsync: Delay,
-    /// How much later than planned its node has ticked.
+    /// How much later than scheduled the node's ticks have run.
     pub pause: Delay,
     /// The round-trip time to each peer, by the peer's ID.
     pub round_trips: BTreeMap<MemberId, Delay>,
-    /// How long its entries wait until each other voter has stored them, if it leads.
+    /// How long each other voter takes to acknowledge this member's entries. Only the leader
+    /// measures this.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub acknowledgements: BTreeMap<MemberId, Delay>,
 }
@@ -80,7 +84,7 @@ pub struct Delay {
 pub struct ConnectionError {
     /// The error message, as it was logged.
     pub message: String,
-    /// Whether a process has responded, but one side has rejected the other.
+    /// Whether a process responded at the peer's address, but one side rejected the other.
     pub is_rejection: bool,
     /// Whether a process has responded that it has not started raft yet. Version 0.6 does not report
     /// this.
@@ -88,12 +92,13 @@ pub struct ConnectionError {
     pub is_starting: bool,
 }
 
-/// A lasting fault that the node has observed. It concerns this member, unless the variant names
-/// another.
+/// A lasting fault that the node has observed. The fault concerns this member, unless the variant
+/// names another member.
 #[derive(Debug, Clone, PartialEq)]
 #[allow(missing_docs, reason = "the variants describe their fields")]
 pub enum Symptom {
-    /// This member leads, and its entries have stayed uncommitted for a whole request timeout.
+    /// This member is the leader, and its entries have stayed uncommitted for a whole request
+    /// timeout.
     CommitsOverdue { waiting_bytes: u64 },
     /// The last write has timed out, although there is a leader.
     WriteTimedOut,
@@ -113,8 +118,8 @@ pub enum Symptom {
     VerificationFailed { error: String },
     /// A member has failed an integrity check, and is not repaired yet.
     OpenFinding(Finding),
-    /// The process at this URL belongs to another cluster, but one of the two has the other in its
-    /// member list.
+    /// The process at this URL belongs to another cluster, although either this member or that
+    /// process has the other in its member list.
     ForeignMember(PeerUrl),
     /// A learner's memory cannot hold the state.
     LearnerTooSmall { learner: MemberId },
@@ -131,9 +136,10 @@ pub struct DiskSpace {
     pub needed_bytes: u64,
     /// The size of the member's log and snapshots.
     pub used_bytes: u64,
-    /// The size that they may reach with the current state, even if space is short.
+    /// The size that the log and the snapshots may reach with the current state, even if disk space
+    /// is short.
     pub peak_bytes: u64,
-    /// The number of consecutive measurements at which that peak did not fit.
+    /// The number of consecutive measurements at which `peak_bytes` did not fit on the disk.
     pub shortfalls: u64,
 }
 

@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{LogPosition, MemberId, PeerUrl, Profile, quorum};
 
-/// A larger difference between two system clocks is reported. Replication does not depend on them.
+/// The largest difference between two members' system clocks that is not reported. Replication does
+/// not depend on the system clocks.
 pub const CLOCK_DRIFT_SECONDS_MAX: f64 = 1.0;
 
 /// The status of a node, and what it knows about the other members.
@@ -49,11 +50,11 @@ pub struct NodeStatus {
     /// The open findings of all members, and those resolved within the last day.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub findings: Vec<Finding>,
-    /// Why this member's last attempt to verify its files could not read them.
+    /// The error if this member could not read its files during the last verification.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub verify_error: Option<String>,
-    /// The directories with older data, such as files that this member has set aside or that a
-    /// migration has left. They stay until an operator deletes them.
+    /// The directories that hold older data, such as files that this member has set aside, or that
+    /// a migration has left behind. The directories remain until an operator deletes them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub set_aside: Vec<String>,
 }
@@ -191,7 +192,7 @@ pub struct MemberStatus {
     pub connection: Option<PeerStatus>,
 }
 
-/// What the leader knows of a member's log.
+/// The replication progress of a member, as the leader tracks it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Progress {
     /// Up to this index, the member's log is known to equal the leader's.
@@ -216,7 +217,7 @@ pub struct Lag {
     pub health: MemberHealth,
     /// False for a learner.
     pub votes: bool,
-    /// Whether the leader is sending it a snapshot.
+    /// Whether the leader is sending a snapshot to the member.
     pub is_receiving_snapshot: bool,
     /// Whether a [stuck](MemberHealth::Stuck) member is catching up. It is `None` for the first
     /// three election timeouts.
@@ -230,7 +231,7 @@ pub struct Lag {
 pub enum Trend {
     /// The member receives its entries or its snapshot faster than clients write.
     Gaining,
-    /// Clients write at least as fast.
+    /// Clients write at least as fast as the member receives its entries or its snapshot.
     Losing,
     /// The member has acknowledged no entry, and has received no part of a snapshot.
     Stalled,
@@ -274,7 +275,7 @@ impl MemberHealth {
     }
 }
 
-/// Completes a sentence whose subject is the member.
+/// Formats the health as the rest of a sentence whose subject is the member, such as "is healthy".
 impl fmt::Display for MemberHealth {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
@@ -334,7 +335,7 @@ pub enum ProgressState {
 pub struct Queues {
     /// The number of pending writes.
     pub proposals: usize,
-    /// Bytes of their commands.
+    /// The total size of the commands of the pending writes.
     pub proposed_bytes: usize,
     /// The number of pending reads.
     pub reads: usize,
@@ -344,7 +345,8 @@ pub struct Queues {
 
 /// The write-ahead log on disk.
 ///
-/// Appends go to the *active* segment. The *spare* is a preallocated file for the next one.
+/// Appends go to the *active* segment. The *spare* is a preallocated file that becomes the next
+/// segment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WalStatus {
     /// The number of segment files.
@@ -401,10 +403,12 @@ pub struct PeerStatus {
     /// Whether the stream is closed because the peer runs, but has not started raft yet.
     #[serde(skip)]
     pub is_starting: bool,
-    /// Whether the stream uses a connection that the peer has opened, because dialing it fails.
+    /// Whether the stream uses a reverse connection, which the peer has opened because this member
+    /// cannot dial the peer.
     #[serde(skip)]
     pub is_reversed: bool,
-    /// The fingerprints in the last ping. [`MemberStatus::secrets`] reports them.
+    /// The fingerprints of the peer's secrets, from the last ping. [`MemberStatus::secrets`]
+    /// reports them.
     #[serde(skip)]
     pub secrets: Vec<String>,
 }

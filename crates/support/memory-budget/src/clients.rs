@@ -1,8 +1,9 @@
 //! The table of clients: what the connections of each IP address and user have done recently.
 //!
-//! A request only adds to the counters of its own connection. The counts move into the table when
-//! the table is read, when a new period begins, and when the connection closes. So a short
-//! connection counts, too. The table keeps the current period and the one before it.
+//! A request only increments the counters of its own connection. The counts move into the table
+//! when the table is read, when a new period begins, and when the connection closes. The last case
+//! ensures that short-lived connections are counted, too. The table keeps the current period and
+//! the previous period.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -18,7 +19,7 @@ use tokio::time::Instant;
 
 use super::{Account, AccountUsage, Budget};
 
-/// A period with twice this many clients keeps only this many, the busiest ones.
+/// When a period has twice this many clients, it is trimmed to this many, keeping the busiest.
 pub(super) const KEPT_CLIENTS: usize = 1024;
 
 /// A client keeps at most this many different requests as samples.
@@ -37,13 +38,14 @@ pub struct ClientActivity {
     pub new_leases: u64,
     pub received_bytes: u64,
     pub sent_bytes: u64,
-    /// Requests of its connections in `sample_order`, each with the load that it stands for.
+    /// Sample requests from the client's connections, sorted by `sample_order`. Each has a weight,
+    /// which is the load that the sample represents.
     samples: Vec<(Arc<str>, u64)>,
 }
 
 impl ClientActivity {
-    /// Returns the weighted median of the samples. So a prefix or a key that causes most of the
-    /// load appears in it, however many connections share that load.
+    /// Returns the weighted median of the samples. If one key or prefix causes most of the load,
+    /// the median is a request for it, however many connections share that load.
     pub fn recent_request(&self) -> Option<&str> {
         let total: u64 = self.samples.iter().map(|(_, weight)| weight).sum();
         let mut passed = 0;
@@ -56,7 +58,8 @@ impl ClientActivity {
         None
     }
 
-    /// Adds a sample. If there are too many, the lightest two neighbors become one.
+    /// Adds a sample. If there are too many samples, merges the two neighbors with the lowest
+    /// combined weight.
     fn add_sample(&mut self, request: Arc<str>, weight: u64) {
         let samples = &mut self.samples;
         match samples.binary_search_by(|(other, _)| sample_order(other).cmp(&sample_order(&request))) {
@@ -72,7 +75,8 @@ impl ClientActivity {
         }
     }
 
-    /// Adds the request in a connection's `slot` as a sample, if it has one and a `weight`.
+    /// Adds the request in a connection's `slot` as a sample, unless the slot is empty or `weight`
+    /// is 0.
     fn sample_from(&mut self, slot: &Mutex<Option<Arc<str>>>, weight: u64) {
         if weight > 0
             && let Some(request) = slot.lock().clone()
@@ -114,12 +118,12 @@ pub(super) struct ConnectionCounters {
     sent_bytes: AtomicU64,
     /// When the socket last returned bytes.
     received_at: Mutex<Option<Instant>>,
-    /// Whether `recent_request` is from that time, too.
+    /// Whether `recent_request` was sampled since the counts last moved into the table.
     has_sample: AtomicBool,
     recent_request: Mutex<Option<Arc<str>>>,
-    /// The newest watch, which stands for all open watchers.
+    /// The newest watch request, which represents all open watchers in the samples.
     recent_watch: Mutex<Option<Arc<str>>>,
-    /// The open watchers. This count never moves.
+    /// The number of open watchers. Unlike the other counts, it is never reset.
     watchers: AtomicU64,
     /// Whether a second user has logged in, as on a proxy's connection.
     pub has_several_users: AtomicBool,
@@ -171,7 +175,7 @@ impl Budget {
     /// Returns the clients that are connected or were recently active, and the time that their
     /// counts cover.
     pub fn clients(&self) -> (BTreeMap<ClientId, ClientActivity>, Duration) {
-        // An open watcher weighs as much as a request per second.
+        // Each open watcher has the same weight as one request per second.
         let seconds = self.clients.lock().previous.began.elapsed().as_secs().max(1);
         let mut clients = BTreeMap::<ClientId, ClientActivity>::new();
         let mut last_requests = BTreeMap::<ClientId, ClientActivity>::new();
@@ -193,7 +197,8 @@ impl Budget {
         for (id, activity) in table.previous.clients.iter().chain(&table.current.clients) {
             clients.entry(id.clone()).or_default().add(activity.clone());
         }
-        // The last requests of the open connections may be old, so they count only without load.
+        // The last request of an open connection may be old. So it is used as a sample only if the
+        // client has no recent load.
         for (id, idle) in last_requests {
             let samples = &mut clients.entry(id).or_default().samples;
             if samples.is_empty() {
@@ -282,7 +287,8 @@ impl Account {
         self.0.counters.sent_bytes.fetch_add(bytes as u64, Relaxed);
     }
 
-    /// Records a new watcher of `keys`. From now on, the client's silence does not make it idle.
+    /// Records a new watcher of `keys`. From now on, the connection does not count as idle when the
+    /// client sends nothing.
     pub fn add_watcher(&self, keys: &[u8]) {
         self.sample_request("watch", keys);
         *self.0.counters.recent_watch.lock() = self.0.counters.recent_request.lock().clone();
@@ -294,14 +300,14 @@ impl Account {
         self.0.counters.watchers.fetch_sub(1, Relaxed);
     }
 
-    /// Returns whether the table lacks a request of this connection from the current period.
+    /// Returns whether this connection still needs a sample request for the current period.
     #[inline]
     pub fn needs_sample(&self) -> bool {
         !self.0.counters.has_sample.load(Relaxed)
     }
 
-    /// Records a request as the connection's recent one. `keys` is its key or prefix, or empty. The
-    /// table keeps the first 64 bytes.
+    /// Records a request as the connection's sample. `keys` is the request's key or prefix, or
+    /// empty. The table keeps the first 64 bytes of `keys`.
     pub fn sample_request(&self, name: &str, keys: &[u8]) {
         let request = match keys.len() {
             0 => name.to_owned(),

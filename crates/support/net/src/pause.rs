@@ -1,12 +1,14 @@
-//! Detects a long pause of the process, after which a port must not read its old connections.
+//! Detects a long pause of the process. After such a pause, a port must not read from the
+//! connections that were open before.
 //!
 //! A member cannot tell how long a request has waited in a socket. For example, a container is
 //! paused, and a client sends a write, gives up, and retries it at another member. If the container
 //! resumed minutes later and read that request, it would apply the write a second time.
 //!
-//! So the accept loop records a [`Heartbeat`] several times per second, and each socket checks it
-//! after every read. After a pause, whichever task runs first finds the heartbeat too old. The
-//! accept loop then closes all connections, and starts a new heartbeat for the later ones.
+//! So the accept loop records a [`Heartbeat`] several times per second, and each socket checks the
+//! heartbeat after every read. After a pause, the first task to run finds that the heartbeat is too
+//! old. The accept loop then closes all connections, and starts a new heartbeat for new
+//! connections.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +17,8 @@ use parking_lot::Mutex;
 use raftkv_base::WRITE_AGE_MAX;
 use tokio::time::Instant;
 
-/// The interval of the heartbeat. A pause can seem longer than it was by up to this time.
+/// The interval of the heartbeat. The length of a pause can be overestimated by up to this
+/// interval.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The last time at which the accept loop of a port was running. Clones share it.

@@ -25,18 +25,20 @@ use super::protocol::{ConnectionRejection, Protocol};
 use super::socket::Socket;
 use super::tls::Tls;
 
-/// How many connections over the limit can be open, to get their rejection. One more replaces one
-/// of them, so that a flood from one address cannot keep a probe out.
+/// How many connections over the limit can stay open to receive their rejection. Beyond that, a new
+/// connection replaces one from the address that has the most of them. So a flood from one address
+/// cannot lock out a health probe.
 const REJECTIONS_MAX: usize = 64;
 
 /// The delay after a failed accept, usually because file descriptors have run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Accepts connections until `shutdown`. Then it closes the listeners, lets requests in flight
-/// finish, and returns when the last connection has ended. Dropping the future ends all connections
+/// Accepts connections until `shutdown`. Then closes the listeners, lets requests in flight finish,
+/// and returns when the last connection has ended. Dropping the future ends all connections
 /// immediately. The gauge `open` counts the connections.
 ///
-/// After a pause of the process of more than [`WRITE_AGE_MAX`], it closes all connections unread.
+/// If the process was paused for more than [`WRITE_AGE_MAX`], the loop closes all connections
+/// without reading their requests.
 pub async fn serve<P: Protocol>(
     listeners: Vec<impl Into<Listener>>,
     tls: Tls,
@@ -134,12 +136,13 @@ impl<P: Protocol> Connections<P> {
     }
 
     /// Records the heartbeat. After a long pause, closes every connection that may hold a request
-    /// from that time, including those that are not accepted yet.
+    /// sent during the pause, including connections that have not been accepted yet.
     fn beat(&mut self, listeners: &[Listener]) {
         if self.heartbeat.beat() {
             return;
         }
-        // It starts first, so that it also notices another pause during the next steps.
+        // Start the new heartbeat first, so that it also detects another pause during the following
+        // steps.
         let next = Heartbeat::start();
         self.served.evict_all();
         self.rejected.evict_all();
@@ -157,7 +160,8 @@ impl<P: Protocol> Connections<P> {
         }
     }
 
-    /// Serves a new connection. A full port evicts another connection for it, or else rejects it.
+    /// Serves a new connection. If the port is full, evicts another connection to make room. If no
+    /// connection can be evicted, rejects the new connection.
     fn add(&mut self, stream: TcpStream, from: SocketAddr, is_exempt: bool) {
         let mut is_served = true;
         if self.is_full() {
@@ -209,8 +213,8 @@ impl<P: Protocol> Connections<P> {
             });
             account.until_evicted(run).await;
 
-            // Unsent bytes count toward the budget until the client has them. A shutdown does not
-            // wait, and leaves their delivery to the kernel.
+            // Unsent bytes count toward the budget until the client has received them. A shutdown
+            // does not wait for that, and leaves the delivery to the kernel.
             let deliver = pin!(account.socket_buffers().deliver(|bytes| account.record_transfer(bytes)));
             shutdown.run_until_cancelled(account.until_evicted(deliver)).await;
             account.id()
