@@ -1,9 +1,10 @@
-//! Asks all endpoints at once, without a long wait for a frozen member.
+//! Sends a request to all endpoints concurrently, without waiting long for a frozen member.
 //!
-//! A silent endpoint may be frozen, or only distant. The verdicts of the other endpoints tell the
-//! two apart: the wait ends early only if the silent members can explain all endpoints that have
-//! failed or are still pending. For example, one dead member explains one refused connection, so a
-//! second endpoint gets the whole timeout.
+//! An endpoint that does not respond may be frozen, or merely distant. The verdicts of the other
+//! endpoints tell the two cases apart, because they list the members that do not respond to their
+//! peers either. The wait ends early only if there are at least as many such members as endpoints
+//! that have failed or are still pending. For example, one dead member accounts for one refused
+//! connection. So if a second endpoint is also pending, it gets the whole timeout.
 
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
@@ -15,14 +16,16 @@ use raftkv_store::verdict::Verdict;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-/// How long an endpoint may stay silent while a member is silent to its peers, too.
+/// How long to wait for an endpoint if a member does not respond to its peers either.
 pub const SILENCE_MAX: Duration = Duration::from_secs(2);
 
-/// An endpoint's response, and its verdict. The verdict waits for other members, and may fail alone.
+/// An endpoint's response, and its verdict. The verdict waits for other members, so it may fail
+/// even if the request succeeds.
 type Response<T> = (T, Result<Verdict, Error>);
 
 /// Returns the response to `ask` and the verdict for each endpoint. `ask` must not wait for other
-/// members. If the user `has_set_timeout`, each endpoint gets all of that time.
+/// members. If `has_set_timeout` is true, the user has chosen a timeout, and the wait never ends
+/// early.
 pub async fn ask_all<T>(
     client: &Client,
     has_set_timeout: bool,
@@ -64,7 +67,7 @@ pub async fn ask_all<T>(
     join_all((0..client.endpoints().len()).map(both)).await
 }
 
-/// Returns the reason in the error of a probe, without the outcome and the endpoint that precede it.
+/// Returns the reason in a probe's error message, without the leading outcome and endpoint.
 pub fn reason<'a>(endpoint: &str, error: &'a str) -> &'a str {
     let error = error.trim_start_matches("not read: ").trim_start_matches("not applied: ");
     error.trim_start_matches(&format!("{endpoint}: "))

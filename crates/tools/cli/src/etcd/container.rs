@@ -1,7 +1,8 @@
 //! Finds the member that runs as etcd in this container, for the health check of the image.
 //!
-//! The image has one health check for all commands, and Docker does not tell it the container's
-//! command. So the check reads etcd's flags from `/proc`. It already has the same variables.
+//! The image has one health check for all commands, and Docker does not pass the container's
+//! command to the health check. So the check reads etcd's flags from `/proc`. It need not read the
+//! member's environment variables, because it has the same environment.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -16,8 +17,8 @@ use super::translate::client_urls;
 pub struct EtcdProcess(Values);
 
 impl EtcdProcess {
-    /// Searches the processes in this cgroup. The member is not the first process if the container
-    /// has an init program, or shares the host's processes.
+    /// Searches the processes in this cgroup for the member. The member is not PID 1 if the
+    /// container has an init process, or shares the host's PID namespace.
     pub fn in_this_container() -> Option<Self> {
         let cgroup = |process: &Path| fs::read(process.join("cgroup")).ok();
         let own = cgroup(Path::new("/proc/self"));

@@ -1,12 +1,12 @@
 //! Makes key ranges of the cluster equal to a source. `revert` and `import` use this, and
 //! [`undo`] shares its preview and its batches.
 //!
-//! It compares both sides, writes only the differences, and then compares again. Each write has the
-//! condition that its key is unchanged since the comparison, so it never overwrites a value that
-//! the user has not seen.
+//! Reconciliation compares both sides, writes only the differences, and then compares again. Each
+//! write is conditional on its key being unchanged since the comparison, so it never overwrites a
+//! value that the user has not seen.
 //!
-//! A source is *complete* for a range if it provably has all keys of that range. A backup is, but a
-//! filtered export is not. Keys are deleted only where the source is complete.
+//! A source is *complete* for a range if it provably has all keys of that range. A backup is
+//! complete, but a filtered export is not. Keys are deleted only where the source is complete.
 
 mod difference;
 mod report;
@@ -185,7 +185,8 @@ impl<'a> Reconcile<'a> {
                     plan.leased.push(difference);
                 }
             } else if difference.is_deletion() && !self.source.scope.contains(difference.key()) {
-                // The source says nothing about this key. That matters only to a deletion.
+                // The source says nothing about this key. That matters only if the command deletes
+                // keys.
                 if self.deletes {
                     plan.unproven.push(difference);
                 }
@@ -264,7 +265,8 @@ impl<'a> Reconcile<'a> {
         // The preview has already listed the oversized keys.
         rest.writes.retain(|left| find(&plan.oversized, left.key()).is_none());
 
-        // If nothing was written and a key is unchanged, another key has failed the transaction.
+        // If nothing was written and this key is unchanged, a change to another key has made the
+        // transaction fail.
         let was_aborted = |left: &Difference<'_>| {
             let planned = find(&plan.writes, left.key());
             let is_unchanged = planned.is_some_and(|write| write.found_revision() == left.found_revision());

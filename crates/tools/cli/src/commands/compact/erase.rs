@@ -11,8 +11,8 @@ use tokio::time::sleep;
 
 use crate::error::{CommandError, Result, warn};
 
-/// A member looks for copies of older data once per second. After this delay, its status shows
-/// whether the operator has just deleted one.
+/// A member checks for copies of older data once per second. The command waits this long before it
+/// reads a member's status, in case the operator has just deleted such a copy.
 const STATUS_DELAY: Duration = Duration::from_secs(2);
 
 /// How often the command checks on a member that is erasing its files.
@@ -23,9 +23,9 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 pub struct Erasure {
     cluster_id: String,
     members: Vec<ReachedMember>,
-    /// Why deleted data may remain.
+    /// The reasons why deleted data may remain.
     pub failures: Vec<String>,
-    /// The end of the last line, which says what the erasure does not cover.
+    /// The notes on what the erasure does not cover. They are appended to the last line of output.
     pub caveats: String,
 }
 
@@ -36,7 +36,8 @@ struct ReachedMember {
 }
 
 impl Erasure {
-    /// Fails if a member is missing or has a copy of older data. This changes nothing.
+    /// Checks all members, without changing anything. Fails if a member is unreachable or has a
+    /// copy of older data.
     pub async fn check(client: &Client) -> Result<Self> {
         warn("checking that all members can erase their files");
         sleep(STATUS_DELAY).await;
@@ -62,7 +63,8 @@ impl Erasure {
             return Err(CommandError::Failed(format!("nothing was compacted or erased: {failures}")));
         }
 
-        // A member reports a failure only after a minute, and cannot see its cause at another member.
+        // Warn about problems now. A member reports a failed erasure only after a minute, and
+        // cannot name the cause if it lies with another member.
         for problem in verdict.problems {
             warn(format_args!("the cluster has a problem, which may make the erasure fail: {}", problem.cause));
         }
@@ -83,14 +85,15 @@ impl Erasure {
         }
     }
 
-    /// Erases the files of all members, including any that joins meanwhile. The history must be
-    /// compacted up to `moment`.
+    /// Erases the files of all members, including members that join in the meantime. The history
+    /// must already be compacted up to `moment`.
     pub async fn run(mut self, client: &Client, moment: &str) -> Result<()> {
         let mut erased = BTreeSet::new();
         while !self.members.is_empty() {
             let members = std::mem::take(&mut self.members);
             warn(format_args!("erasing the files of {}, which takes about a minute", counted(members.len(), "member")));
-            // Each member first waits for the stored results to expire, so all must start at once.
+            // Each member first waits for the stored results to expire. So all members start at the
+            // same time, and their waits overlap.
             for (member, remaining) in members.iter().zip(join_all(members.iter().map(ReachedMember::erase)).await) {
                 let remaining = remaining.unwrap_or_else(|error| vec![error.to_string()]);
                 let id = member.id();
@@ -128,24 +131,25 @@ impl Erasure {
     }
 }
 
-/// Checks that nothing keeps a member from erasing its files. An error completes a sentence that
-/// begins with the member.
+/// Checks that nothing keeps a member from erasing its files. The error is the rest of a sentence,
+/// which the caller prefixes with "member ID".
 fn check_member(member: &Member, reached: ReachedMember) -> Result<ReachedMember, String> {
     let copies = &reached.status.node.set_aside;
     if !copies.is_empty() {
         return Err(format!("has a copy of older data; delete {}", copies.join(" and ")));
     }
     match member.health.as_deref() {
-        // An erasure is a way to free space.
+        // A full disk is acceptable, because an erasure is a way to free space.
         None | Some("healthy" | "full_disk") => Ok(reached),
         Some(health) => Err(format!("cannot catch up, because its health is \"{health}\"; see `raftkv status`")),
     }
 }
 
-/// Finds one of the `members`, or returns an error like those of [`check_member`].
+/// Connects to `member`, which is one of `members`. The error has the same form as those of
+/// [`check_member`].
 ///
-/// A load balancer may lead to the member only by chance. So its own URLs come first, then the
-/// endpoints, and last the URLs that several members advertise.
+/// A load balancer's URL reaches the member only by chance. So this prefers the member's own URLs,
+/// then the endpoints, and last the URLs that several members advertise.
 async fn reach(
     client: &Client,
     member: &Member,
@@ -185,7 +189,7 @@ impl ReachedMember {
         self.status.node.id
     }
 
-    /// Erases the member's files, and returns what remains.
+    /// Erases the member's files. Returns the places where deleted data may remain.
     async fn erase(&self) -> Result<Vec<String>> {
         let erasure = tokio::select! {
             erasure = self.client.erase() => erasure?,
@@ -200,8 +204,9 @@ impl ReachedMember {
         Ok(erasure.remaining)
     }
 
-    /// Reports why the member is not ready, and completes if it stops responding. A large snapshot
-    /// takes long, so a timeout for the erasure could not tell a busy member from a frozen one.
+    /// Probes the member, and prints a warning while it is not ready. Completes if the member stops
+    /// responding. A timeout for the erasure would not work: a large snapshot takes a long time, so
+    /// a timeout could not tell a busy member from a frozen member.
     async fn watch(&self) -> Error {
         loop {
             sleep(PROBE_INTERVAL).await;

@@ -30,12 +30,13 @@ Examples:
   Also erase the deleted keys and values from the files of all members, which frees their disk space:
     raftkv compact 0s --erase";
 
-/// The key that an erasure writes if it needs a new revision. It expires by itself, so that an
+/// The key that an erasure writes if it needs a new revision. The key has a TTL, so that an
 /// interrupted command leaves nothing behind.
 const MARKER_KEY: &str = "_raftkv/erase";
 const MARKER_TTL: Duration = Duration::from_secs(1);
 
-/// How often an erasure tries to compact at the start of a history that keeps moving.
+/// The maximum number of attempts to compact at the oldest revision of the history. That revision
+/// keeps advancing while the history is at its size limit.
 const ATTEMPTS_MAX: usize = 10;
 
 /// Discard the history before a revision or a time
@@ -62,7 +63,8 @@ impl ClientCommand for Compact {
         let mut erasure = Erasure::check(client).await?;
         let mut compacted = compact(client, revision).await?;
         if let Err(error) = discard_names(client, revision, &mut compacted).await {
-            // The values can still go, and their disk space may be what the cluster lacks.
+            // Continue anyway. The values can still be erased, and the cluster may need the disk
+            // space that they occupy.
             erasure.failures.push(format!("the names of deleted keys remain: {error}"));
         }
         if !moment::is_now(&self.moment.text) {
@@ -75,7 +77,8 @@ impl ClientCommand for Compact {
 
 /// Returns the revision of a moment, or `None` if the history begins later.
 async fn revision_at(client: &Client, moment: &MomentArg) -> Result<Option<u64>> {
-    // A member of 0.6 would resolve `0s` with its clock.
+    // Omit the moment instead of sending `0s`, which a member of version 0.6 would resolve with its
+    // clock.
     let at = if moment::is_now(&moment.text) { None } else { Some(moment.text.as_str()) };
     // Any read returns the revision of the moment, so the key is arbitrary.
     let keys_only = true;
@@ -90,15 +93,17 @@ async fn compact(client: &Client, revision: Option<u64>) -> Result<Option<u64>> 
     Ok(unless_compacted(client.compact(revision).await)?.map(|()| revision))
 }
 
-/// Discards the names of deleted keys that a compaction at `revision` has left in the store. This may
-/// need another compaction, whose revision goes into `compacted`.
+/// Discards the names of deleted keys that remain in the store after a compaction at `revision`.
+/// This may need another compaction, whose revision is then stored in `compacted`.
 pub(super) async fn discard_names(client: &Client, revision: Option<u64>, compacted: &mut Option<u64>) -> Result<()> {
-    // A compaction keeps the changes of its own revision, because a watcher may start with them.
+    // A compaction keeps the changes of its own revision, because a watcher may start at that
+    // revision. So if the revision deleted a key, compact at the next revision.
     if let Some(revision) = revision
         && unless_compacted(client.has_deletion(revision).await)? == Some(true)
     {
         let is_last = async || Ok::<_, Error>(client.status().await?.revision <= revision);
-        // The write may fail because another erasure has just made it.
+        // The next revision may not exist yet, so write the marker key to create it. That write may
+        // fail because a concurrent erasure has just written the marker.
         if is_last().await?
             && let Err(error) = client.put(MARKER_KEY, "").when(Condition::Absent).ttl(MARKER_TTL).await
             && is_last().await?
@@ -109,8 +114,9 @@ pub(super) async fn discard_names(client: &Client, revision: Option<u64>, compac
         *compacted = compact(client, Some(revision + 1)).await?.or(*compacted);
     }
 
-    // When the history exceeds its size limit, the store drops the oldest changes, but keeps the names
-    // of their deleted keys in a summary. Only a compaction within the history clears that.
+    // When the history exceeds its size limit, the store drops the oldest changes, but keeps the
+    // names of their deleted keys in a summary. Only a compaction at a revision that is still in
+    // the history clears that summary.
     let mut cleared = *compacted;
     for _ in 0..ATTEMPTS_MAX {
         let oldest = Some(client.status().await?.compacted);
