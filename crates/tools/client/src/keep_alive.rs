@@ -7,7 +7,8 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use crate::error::Error;
 use crate::http::Client;
 
-/// A lease is renewed this many times per TTL. It counts as lost when only one such period is left.
+/// The TTL is divided into this many periods. The lease is renewed after each period, and counts as
+/// lost when only one period of its TTL is left.
 const PERIODS: u32 = 4;
 
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -45,10 +46,11 @@ impl Client {
 
     /// Renews a lease within `timeout`, whether one member is hung or all of them are slow.
     ///
-    /// An ordinary request leaves each member after its share of the timeout, so it never succeeds
-    /// if all members take longer. A renewal is safe to repeat. So if it is late, a second request
-    /// waits for one member for the rest of the time, or for its share of the longest timeout. This
-    /// is a hedged request, as in Dean and Barroso's "The Tail at Scale".
+    /// An ordinary request moves on to the next member after each member's share of the timeout. So
+    /// it never succeeds if every member takes longer than that share. Because a renewal is safe to
+    /// repeat, a second request starts if the first is late. The second request waits for a single
+    /// member for the rest of the time, or for that member's share of the longest timeout. This is
+    /// a hedged request, as in Dean and Barroso's "The Tail at Scale".
     async fn renew_hedged(&self, lease: u64, timeout: Duration) -> Result<Duration, Error> {
         let ordinary = self.clone().on_retry(|_| {}).timeout(timeout);
         let hedged = async {
@@ -67,8 +69,8 @@ impl Client {
 #[derive(Debug)]
 pub struct KeepAlive {
     ttl: Duration,
-    /// When the last successful renewal was sent. The cluster starts the TTL after that, but
-    /// possibly long before its response arrives.
+    /// When the last successful renewal was sent. The cluster restarts the TTL after this instant,
+    /// but possibly long before the response arrives. So the send time is the safe estimate.
     renewed: Instant,
 }
 
@@ -88,8 +90,8 @@ impl KeepAlive {
     /// timeout.
     ///
     /// [`Error::NotFound`] means that the lease has ended. After any other error, the holder has a
-    /// quarter of the TTL to stop its work. For example, with a TTL of 20 s and a renewal sent at 0
-    /// s, the attempts run from 5 s to 15 s, and the lease expires at 20 s at the earliest.
+    /// quarter of the TTL to stop its work. For example, with a TTL of 20 s and a renewal sent at
+    /// 0 s, the attempts run from 5 s to 15 s, and the lease expires at 20 s at the earliest.
     pub async fn until_lost<F>(mut self, mut renew: impl FnMut(Duration) -> F) -> Error
     where
         F: Future<Output = Result<Duration, Error>>,
