@@ -1,7 +1,7 @@
 //! Starts and stops a member. Begin with [`Server::start`].
 //!
-//! `setup` has the steps of a start, `parts` those of a shutdown, and `supervisor` the threads on
-//! which both run. Nothing here changes the process: that is the job of `daemon`.
+//! `setup` has the startup steps, `parts` has the shutdown steps, and `supervisor` has the threads
+//! on which both run. This module changes no process-wide state: that is the job of `daemon`.
 
 mod advertise;
 mod certificates;
@@ -38,7 +38,8 @@ pub(crate) use self::memory::allocator;
 use self::parts::Parts;
 use self::supervisor::Supervisor;
 
-/// Each check of the readiness asks the leader, and a learner may wait long for its promotion.
+/// The backoff between readiness checks. Each check sends a request to the leader, and a learner
+/// may wait a long time for its promotion.
 const READY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(250));
 
 /// A running member.
@@ -162,7 +163,8 @@ impl Server {
     ///
     /// # Errors
     ///
-    /// Fails if the member has stopped for a fault, now or earlier. A removal is no fault.
+    /// Fails if the member has stopped because of a fault, now or earlier. Being removed from the
+    /// cluster is not a fault.
     ///
     /// # Panics
     ///

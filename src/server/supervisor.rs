@@ -24,12 +24,13 @@ use super::resources;
 use super::setup::Setup;
 use super::temporary::TemporaryDir;
 
-/// How long each runtime's shutdown waits for a thread that reads a long log, writes a snapshot, or
-/// hangs on the disk. Such a thread keeps the data directory locked until it ends.
+/// How long each runtime's shutdown waits for a thread that is reading a long log, is writing a
+/// snapshot, or is blocked on a hung disk. Such a thread keeps the data directory locked until it
+/// ends.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a drop waits for the supervisor, which may itself hang while it accesses a temporary
-/// directory.
+/// How long `drop` waits for the supervisor thread. That thread may itself hang while it accesses a
+/// temporary directory.
 const DROP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The most I/O events that a thread takes from one poll of the kernel. Their requests reach the
@@ -39,11 +40,11 @@ const READY_SOCKETS_MAX: usize = 56;
 
 /// The handle to a supervisor thread. Dropping it aborts the member, and waits for the thread.
 pub struct Supervisor {
-    /// `None` once it is joined.
+    /// `None` once the thread has been joined.
     thread: Option<JoinHandle<Result<(), Error>>>,
     /// Begins a graceful shutdown.
     stop: CancellationToken,
-    /// Drops all tasks, wherever they are.
+    /// Drops all tasks immediately, without a graceful shutdown.
     abort: CancellationToken,
     /// Cancelled when the thread ends.
     ended: CancellationToken,
@@ -148,7 +149,8 @@ where
         config.data_dir = Some(dir.path().to_owned());
         temporary_dir = Some(dir);
     }
-    // The default depends on which directories exist, and must not change during the start.
+    // Choose the data directory once. The default depends on which directories exist, and must not
+    // change during startup.
     let choice = DirectoryChoice::new(&config);
     config.data_dir = Some(choice.data_dir.clone());
     let clients = runtime("worker", config.worker_threads.unwrap_or_else(resources::worker_threads))?;
