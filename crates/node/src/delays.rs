@@ -14,6 +14,7 @@ use raftkv_cluster::status::{PeerStatus, ProgressState};
 use tokio::time::Instant;
 
 use crate::core::Core;
+use crate::disk::durable_log::DurableLog;
 use crate::membership::peer_table::PeerTable;
 use crate::timer::Tick;
 
@@ -38,21 +39,40 @@ pub struct DelayMeter {
 }
 
 impl DelayMeter {
+    /// Takes the measurements of one tick. Returns the updated summary once per second.
+    pub fn tick(
+        &mut self,
+        interval: Duration,
+        core: &Core,
+        wal: &mut DurableLog,
+        table: &PeerTable,
+        connections: &[PeerStatus],
+        now: Tick,
+    ) -> Option<Delays> {
+        self.record_tick(interval);
+        if let Some(longest) = wal.meter.take_longest_fsync() {
+            self.record_fsync(longest);
+        }
+        self.record_round_trips(connections);
+        self.record_acknowledgements(core, table, now);
+        self.sample_if_due()
+    }
+
     /// Records how late this tick is, as a pause of the process. The tick was due `interval` after
     /// the previous one.
-    pub fn record_tick(&mut self, interval: Duration) {
+    fn record_tick(&mut self, interval: Duration) {
         let now = Instant::now();
         let previous = self.last_tick.replace(now).unwrap_or(now);
         self.pause.record((now - previous).saturating_sub(interval));
     }
 
     /// Records the duration of a WAL write, or the age of one that has not returned.
-    pub fn record_fsync(&mut self, duration: Duration) {
+    fn record_fsync(&mut self, duration: Duration) {
         self.fsync.record(duration);
     }
 
     /// Records the round trips that the transport has measured since the last call.
-    pub fn record_round_trips(&mut self, connections: &[PeerStatus]) {
+    fn record_round_trips(&mut self, connections: &[PeerStatus]) {
         self.round_trips.retain(|id, _| connections.iter().any(|peer| peer.id == *id));
         for peer in connections {
             self.round_trips.entry(peer.id).or_default().record(peer.round_trip_count, peer.round_trip_seconds);
@@ -60,7 +80,7 @@ impl DelayMeter {
     }
 
     /// Records how long this leader's entries have waited for each follower's acknowledgement.
-    pub fn record_acknowledgements(&mut self, core: &Core, table: &PeerTable, now: Tick) {
+    fn record_acknowledgements(&mut self, core: &Core, table: &PeerTable, now: Tick) {
         let voters = &core.configuration().voters;
         self.acknowledgements.retain(|id, _| core.is_leader() && voters.contains(id));
         for &id in voters.iter().filter(|id| core.is_leader() && **id != core.status().id) {
@@ -76,7 +96,7 @@ impl DelayMeter {
     }
 
     /// Completes the current samples once per second, and then returns the updated summary.
-    pub fn sample_if_due(&mut self) -> Option<Delays> {
+    fn sample_if_due(&mut self) -> Option<Delays> {
         if self.sample_began.get_or_insert_with(Instant::now).elapsed() < SAMPLE_INTERVAL {
             return None;
         }

@@ -52,7 +52,7 @@ pub struct LeaderRequests {
     unsent: Vec<u64>,
 
     unconfirmed: Vec<Unconfirmed>,
-    pub service: Arc<LeaderChannel>,
+    service: Arc<LeaderChannel>,
     /// The index up to which the committed entries have been passed to the service with a request.
     reported: u64,
     /// The followers' requests that wait for the service's response, oldest first.

@@ -69,12 +69,14 @@ mod writes;
 use std::sync::Arc;
 
 use raftkv_base::rare_paths::Threshold;
+use raftkv_channels::advisor::Advisor;
+use raftkv_channels::usage::Usage;
 use raftkv_cluster::metrics::Metrics;
 use tokio_util::sync::CancellationToken;
 
 use self::core::Core;
 use self::delays::DelayMeter;
-use self::disk::Disk;
+use self::disk::DiskIo;
 use self::integrity::Integrity;
 use self::leadership::election::Election;
 use self::leadership::succession::Succession;
@@ -84,7 +86,7 @@ pub use self::node_io::NodeIo;
 use self::reconfiguration::changes::Changes;
 pub use self::replay::Replay;
 use self::requests::Requests;
-use self::service::Service;
+use self::service::ServiceHandle;
 pub use self::settings::Settings;
 use self::snapshots::Snapshotter;
 pub use self::snapshots::retention::{SMALL_STATE_BYTES, SnapshotPolicy};
@@ -106,8 +108,8 @@ pub struct Node<A> {
     core: Core,
     requests: Requests<A>,
     network: Network,
-    disk: Disk,
-    service: Service<A>,
+    disk: DiskIo,
+    service: ServiceHandle<A>,
 
     // The jobs that raft leaves to its caller.
     members: Members,
@@ -118,6 +120,11 @@ pub struct Node<A> {
     integrity: Integrity,
 
     delays: DelayMeter,
+
+    // What the service has supplied, and what it reads.
+    rules: Rules,
+    advisor: Arc<Advisor>,
+    usage: Arc<Usage>,
     metrics: Arc<Metrics>,
 }
 
@@ -147,13 +154,13 @@ impl<A: Send + 'static> Node<A> {
                 _ = fast_ticks.tick(), if self.election.has_fast_ticks() && !self.disk.hung.is_late() => {
                     self.election.fast_tick(&mut self.core);
                 }
-                Some(done) = self.changes.forwards.join_next() => self.changes.on_forwarded(done, self.now),
+                Some(done) = self.changes.next_forwarded() => self.changes.on_forwarded(done, self.now),
                 Some(done) = self.snapshotter.done() => self.on_snapshot(done)?,
                 Some(event) = self.disk.next_event() => self.on_disk(event)?,
-                Some(event) = self.network.events.recv() => self.on_peer(event)?,
+                Some(event) = self.network.next_event() => self.on_peer(event)?,
                 // This timer only wakes the loop. The next iteration does the work.
-                () = self.service.commits.notifier.due() => {}
-                request = self.requests.next(self.settings.id) => {
+                () = self.service.commits.notification_due() => {}
+                request = self.requests.next() => {
                     if let Some(request) = request {
                         self.on_request(request);
                     }
@@ -165,18 +172,16 @@ impl<A: Send + 'static> Node<A> {
 
     /// Handles the other queued events, so that one iteration serves them all.
     fn drain(&mut self) -> Result<(), Stopped> {
-        while let Some(event) = self.disk.wal.try_next_event() {
-            self.disk.wal.on_event(event, &mut self.core)?;
-        }
+        self.disk.drain(&mut self.core)?;
         for _ in 0..EVENTS_PER_ITERATION.get() {
-            let Ok(event) = self.network.events.try_recv() else { break };
+            let Some(event) = self.network.try_next_event() else { break };
             self.on_peer(event)?;
         }
         for _ in 0..EVENTS_PER_ITERATION.get() {
-            let Ok(request) = self.requests.channel.try_recv() else { break };
+            let Some(request) = self.requests.try_next() else { break };
             self.on_request(request);
         }
-        self.requests.leader_requests.forward_finished_responses(self.settings.id);
+        self.requests.forward_finished_responses();
         Ok(())
     }
 }

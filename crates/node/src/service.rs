@@ -3,9 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use raftkv_channels::advisor::Advisor;
+use raftkv_channels::leader_requests::LeaderChannel;
 use raftkv_channels::state_checks::StateChecks;
-use raftkv_channels::usage::Usage;
 use raftkv_channels::{Rejection, StateCopy};
 use raftkv_cluster::LogPosition;
 use tokio::sync::oneshot;
@@ -16,31 +15,40 @@ use crate::commits::hung_service::{HungService, ServiceProgress};
 use crate::core::Core;
 use crate::membership::members::Members;
 use crate::membership::peer_table::PeerTable;
-use crate::{Rules, Stopped};
+use crate::{Settings, Stopped};
 
 /// The commit channel, and the other state that the node shares with the service.
-pub struct Service<A> {
+pub struct ServiceHandle<A> {
     pub commits: Commits<A>,
     pub hung: HungService,
-    pub rules: Rules,
-    pub usage: Arc<Usage>,
-    pub advisor: Arc<Advisor>,
+    checks: Arc<StateChecks>,
+    leader_channel: Arc<LeaderChannel>,
     /// The newest command format that all members support.
-    pub command_format: Arc<AtomicU32>,
+    command_format: Arc<AtomicU32>,
 }
 
-impl<A> Service<A> {
-    /// Checks whether the service is making progress. `waiting_request` is the number of the oldest
-    /// leader request that the service has not taken yet.
-    pub fn tick(&mut self, checks: &StateChecks, waiting_request: Option<u64>, table: &PeerTable) {
+impl<A> ServiceHandle<A> {
+    pub fn new(
+        settings: &Settings,
+        commits: Commits<A>,
+        checks: Arc<StateChecks>,
+        leader_channel: Arc<LeaderChannel>,
+        command_format: Arc<AtomicU32>,
+    ) -> Self {
+        let hung = HungService::new(settings.election_ticks as u64, settings.request_ticks(), settings.tick);
+        ServiceHandle { commits, hung, checks, leader_channel, command_format }
+    }
+
+    /// Checks whether the service is making progress.
+    pub fn tick(&mut self, table: &PeerTable) {
         // Also use the service's own applied index. The commit channel counts only whole batches,
         // and a batch may take long to apply.
-        let applied = checks.applied().max(self.commits.applied());
+        let applied = self.checks.applied().max(self.commits.applied());
         self.hung.tick(ServiceProgress {
-            pulses: checks.pulses.load(Ordering::Relaxed),
+            pulses: self.checks.pulses.load(Ordering::Relaxed),
             applied,
             has_entries: applied < self.commits.published() && !self.commits.is_loading(),
-            waiting_request,
+            waiting_request: self.leader_channel.oldest_waiting(),
             is_behind: table.highest_applied() > applied,
         });
     }

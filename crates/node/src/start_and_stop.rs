@@ -9,27 +9,18 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use crate::commits::Commits;
-use crate::commits::hung_service::HungService;
 use crate::delays::DelayMeter;
-use crate::disk::Disk;
-use crate::disk::durable_log::DurableLog;
-use crate::disk::fetcher::Fetcher;
-use crate::disk::hung_disk::HungDisk;
+use crate::disk::DiskIo;
 use crate::integrity::Integrity;
-use crate::leader_requests::LeaderRequests;
 use crate::leadership::election::Election;
 use crate::leadership::succession::Succession;
-use crate::membership::peer_table::PeerTable;
-use crate::membership::trends::Trends;
 use crate::network::Network;
-use crate::reads::Reads;
 use crate::reconfiguration::changes::Changes;
 use crate::replay::Replayed;
 use crate::requests::Requests;
-use crate::service::Service;
+use crate::service::ServiceHandle;
 use crate::snapshots::Snapshotter;
 use crate::timer::Tick;
-use crate::writes::backlog::UncommittedBacklog;
 use crate::writes::own_writes::WriteLimits;
 use crate::writes::proposals::Proposals;
 use crate::{Node, NodeIo, Replay, Settings, Stopped};
@@ -37,9 +28,7 @@ use crate::{Node, NodeIo, Replay, Settings, Stopped};
 impl<A: Send + 'static> Node<A> {
     /// Creates a node that continues where `replay` left off.
     pub fn new(settings: Settings, replay: Replay, io: NodeIo<A>) -> Self {
-        let integrity = Integrity::new(&settings, &io);
-        // After a restart, stale reads first wait for a leader to compare this member's log.
-        io.checks.is_unconfirmed.store(!replay.is_fresh(), Ordering::Relaxed);
+        let integrity = Integrity::new(&settings, &io, replay.is_fresh());
         let limits = WriteLimits {
             batch_bytes: settings.message_bytes_max as usize,
             in_flight_bytes: replay.policy.in_flight_bytes_max() as usize,
@@ -56,43 +45,12 @@ impl<A: Send + 'static> Node<A> {
 
         let Settings { id, tick, .. } = settings;
         let boot = settings.process.boot;
-        let election_ticks = settings.election_ticks as u64;
-        let request_ticks = settings.request_ticks();
-        let requests = Requests {
-            channel: io.propose_channel,
-            timeout_ticks: request_ticks,
-            proposals: Proposals::new(id, boot, limits, io.rules, io.clock.clone(), metrics.clone()),
-            backlog: UncommittedBacklog::new(request_ticks),
-            reads: Reads::new(id, boot, election_ticks),
-            leader_requests: LeaderRequests::new(boot, election_ticks, io.leader_channel),
-        };
-        let network = Network {
-            peers: io.peers,
-            events: io.peer_events,
-            table: PeerTable::new(id, election_ticks),
-            trends: Trends::default(),
-            clock: io.clock,
-            has_watchers: io.has_watchers,
-            connected_voters: 0,
-            foreign_members: Vec::new(),
-            // Only unapplied entries make it necessary to reset the transport's members later. A
-            // needless reset would harm a joining member: it has the current URLs from a peer,
-            // while its own log only has the initial members' original URLs.
-            last_index_at_start: (core.last_index() > applied).then(|| core.last_index()),
-        };
-        let disk = Disk {
-            fetcher: Fetcher::new(io.wal.reader()),
-            wal: DurableLog::new(io.wal, io.wal_events, settings.reserve_bytes),
-            hung: HungDisk::new(election_ticks, request_ticks, metrics.clone()),
-        };
-        let service = Service {
-            commits: Commits::new(io.commit_channel, applied),
-            hung: HungService::new(election_ticks, request_ticks, tick),
-            rules: io.rules,
-            usage: io.usage,
-            advisor: io.advisor,
-            command_format: io.command_format,
-        };
+        let proposals = Proposals::new(id, boot, limits, io.rules, io.clock.clone(), metrics.clone());
+        let requests = Requests::new(&settings, io.propose_channel, proposals, io.leader_channel.clone());
+        let network = Network::new(&settings, io.peers, io.peer_events, io.clock, io.has_watchers, &core, applied);
+        let disk = DiskIo::new(&settings, io.wal, io.wal_events, metrics.clone());
+        let commits = Commits::new(io.commit_channel, applied);
+        let service = ServiceHandle::new(&settings, commits, io.checks, io.leader_channel, io.command_format);
 
         Node {
             now: Tick::START,
@@ -106,9 +64,12 @@ impl<A: Send + 'static> Node<A> {
             changes: Changes::new(id, boot, applied_changes),
             election: Election::new(id, settings.election_ticks, tick, io.leadership, metrics.clone()),
             succession: Succession::default(),
-            snapshotter: Snapshotter::new(id, io.snapshots, origin, tick, settings.is_temporary),
+            snapshotter: Snapshotter::new(id, io.snapshots, origin, io.usage.clone(), tick, settings.is_temporary),
             integrity,
             delays: DelayMeter::default(),
+            rules: io.rules,
+            advisor: io.advisor,
+            usage: io.usage,
             metrics,
             settings,
         }

@@ -33,7 +33,7 @@ pub struct Commits<A> {
     applied_at_start: u64,
     /// Index of the last snapshot published to the service, or 0.
     last_snapshot_index: u64,
-    pub notifier: CommitNotifier,
+    notifier: CommitNotifier,
 }
 
 impl<A> Commits<A> {
@@ -63,6 +63,17 @@ impl<A> Commits<A> {
     /// Whether the service has yet to finish loading a published snapshot.
     pub fn is_loading(&self) -> bool {
         self.applied() < self.last_snapshot_index
+    }
+
+    /// Records that a follower's client is waiting for `index` to commit, so that the followers are
+    /// notified without delay.
+    pub fn mark_awaited(&mut self, index: u64) {
+        self.notifier.mark_awaited(index);
+    }
+
+    /// Waits until a postponed notification of the followers may be due.
+    pub async fn notification_due(&mut self) {
+        self.notifier.due().await;
     }
 
     /// Sends the commit index to the followers if it cannot wait for the next batch.

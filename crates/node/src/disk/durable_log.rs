@@ -20,7 +20,7 @@ use raftkv_channels as channel;
 use raftkv_channels::Space;
 use raftkv_cluster::status::WalStatus;
 use raftkv_cluster::{LogPosition, MemberId, quorum};
-use raftkv_transport::PeerCheck;
+use raftkv_transport::{DiskLatency, PeerCheck};
 use raftkv_wal::writer::{WalEvent, Writer};
 use raftkv_wal::{Append, FreeSpace};
 use tokio::sync::{mpsc, oneshot};
@@ -282,6 +282,11 @@ impl DurableLog {
     /// segments.
     pub fn retire_segments(&self) {
         self.writer.retire_segments();
+    }
+
+    /// Returns how long recent appends have taken, if there were any.
+    pub fn latency(&self) -> Option<DiskLatency> {
+        self.meter.latency
     }
 
     /// Asks whether a file from before the call of `retire_segments` still exists, once the

@@ -93,7 +93,7 @@ impl HungDisk {
     }
 
     /// Checks the write in progress.
-    pub fn tick(&mut self, wal: &DurableLog, core: &mut Core, now: Tick) {
+    pub(super) fn tick(&mut self, wal: &DurableLog, core: &mut Core, now: Tick) {
         let number = wal.current_write();
         if number != self.write.number {
             if self.write.is_late {

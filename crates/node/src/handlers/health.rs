@@ -13,15 +13,10 @@ use tokio::sync::oneshot;
 
 use crate::Node;
 use crate::formats::call::{Call, ask_members};
-use crate::network::clock_skew;
 use crate::reconfiguration::changes::promotion_obstacle;
 
 /// How long to wait for the reports. A member that does not respond is left out.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// A disk counts as too small after this many consecutive measurements with too little free space.
-/// A single measurement can miss the space of a file that is being deleted.
-const SHORTFALLS_MIN: u64 = 3;
 
 impl<A: Send + 'static> Node<A> {
     /// Asks all connected members for their reports.
@@ -32,6 +27,7 @@ impl<A: Send + 'static> Node<A> {
 
     pub(crate) fn health_report(&self) -> HealthReport {
         let core = self.core.status();
+        let connections = self.network.peers.status();
         HealthReport {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             role: self.core.role(),
@@ -48,20 +44,13 @@ impl<A: Send + 'static> Node<A> {
             writes_fail: self.integrity.has_diverged()
                 || self.service.hung.hangs()
                 || self.requests.proposals.are_writes_timing_out(self.now)
-                || self.requests.backlog.is_overdue(&self.core),
+                || self.requests.are_commits_overdue(&self.core),
             sheds_writes: self.requests.proposals.sheds_writes(self.now),
             lags: self.network.lags(&self.core, &self.members, self.now),
             connection_errors: self.network.connection_errors(),
-            reverse_peers: self
-                .network
-                .peers
-                .status()
-                .iter()
-                .filter(|peer| peer.is_reversed)
-                .map(|peer| peer.id)
-                .collect(),
-            problems: self.service.advisor.problems(self.symptoms()),
-            delays: Some(self.service.usage.delays.lock().clone()),
+            reverse_peers: connections.iter().filter(|peer| peer.is_reversed).map(|peer| peer.id).collect(),
+            problems: self.advisor.problems(self.symptoms()),
+            delays: Some(self.usage.delays.lock().clone()),
         }
     }
 
@@ -70,34 +59,22 @@ impl<A: Send + 'static> Node<A> {
         if self.service.hung.hangs() {
             symptoms.push(Symptom::HungService);
         }
-        if self.requests.backlog.is_overdue(&self.core) {
-            let waiting_bytes = self.core.log_memory_bytes_after(self.core.commit_index());
-            symptoms.push(Symptom::CommitsOverdue { waiting_bytes });
-        } else if self.requests.proposals.are_writes_timing_out(self.now) && self.election.leader().is_some() {
-            // Without a leader, the verdict has a better explanation.
-            symptoms.push(Symptom::WriteTimedOut);
-        }
-        symptoms.extend(self.snapshotter.local.error.clone().map(Symptom::SnapshotFailed));
-        symptoms.extend(self.disk.wal.spare_error().map(|error| Symptom::SegmentFailed { error }));
-        let disk = *self.service.usage.disk.lock();
-        if disk.shortfalls >= SHORTFALLS_MIN && !self.disk.wal.is_full() {
-            symptoms.push(Symptom::DiskLow(disk));
-        }
-        symptoms.extend(clock_skew(&self.network.peers.status()).map(|seconds| Symptom::ClockSkewed { seconds }));
+        symptoms.extend(self.requests.symptom(&self.core, self.election.leader().is_some(), self.now));
+        symptoms.extend(self.snapshotter.symptom());
+        symptoms.extend(self.disk.symptoms(&self.usage));
+        symptoms.extend(self.network.clock_symptom());
         // A member starts to change its peer URLs at startup, and needs a leader to commit the
         // change. So the change is overdue only if a request timeout has passed and there is a
         // leader.
         if let Some(own) = self.members.pending_move()
-            && self.now.ticks_since_start() > self.requests.timeout_ticks
+            && self.now.ticks_since_start() > self.settings.request_ticks()
             && self.election.leader().is_some()
         {
             symptoms.push(Symptom::MoveOverdue { urls: format_urls(&own.urls) });
         }
-        if let Some(error) = self.integrity.verifier.error.clone() {
-            symptoms.push(Symptom::VerificationFailed { error });
-        }
-        symptoms.extend(self.network.foreign_members.first().cloned().map(Symptom::ForeignMember));
-        let open_findings = self.integrity.findings.open_after(self.now).into_iter().filter(|finding| finding.is_open);
+        symptoms.extend(self.integrity.verify_error().map(|error| Symptom::VerificationFailed { error }));
+        symptoms.extend(self.network.foreign_member_symptom());
+        let open_findings = self.integrity.findings(self.now).into_iter().filter(|finding| finding.is_open);
         symptoms.extend(open_findings.map(Symptom::OpenFinding));
         if self.core.is_leader() {
             symptoms.extend(self.core.configuration().learners.iter().filter_map(|id| self.learner_symptom(*id)));

@@ -4,19 +4,15 @@
 //! raft asks for: disk writes, messages, and committed entries for the service, which applies them.
 //! To *publish* an entry is to add it to the batch that the iteration sends to the service.
 
-use std::sync::atomic::Ordering;
-
-use raft::ReadState;
 use raft::eraftpb::{ConfChangeV2, Entry, EntryType, Message, MessageType, SnapshotMetadata};
 use raftkv_channels::{ClusterChange, Failure, JoinRequest, Rejection};
-use raftkv_cluster::{ClusterId, MemberId};
+use raftkv_cluster::ClusterId;
 use raftkv_wal::Append;
 use tracing::{debug, info, warn};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::commits::deadlines::with_deadline;
 use crate::core::Effects;
-use crate::core::memory_log::entry_writes;
 use crate::formats::logged_change::LoggedChange;
 use crate::formats::notice::Notice;
 use crate::timer::duration;
@@ -35,7 +31,8 @@ impl<A: Send + 'static> Node<A> {
         let Effects { disk_writes, messages, restored, committed, changes, reads } = self.core.handle_ready();
         let snapshot_messages = self.dispatch(disk_writes, messages);
         let has_cluster_changed = self.add_commits(restored, committed, changes)?;
-        let has_waiting_reads = self.release_reads(reads);
+        let has_waiting_reads =
+            self.requests.release_reads(reads, &self.core, &mut self.service.commits, &self.integrity, self.now);
         self.maintain(snapshot_messages);
         self.flush_commits()?;
         Ok(has_cluster_changed || has_waiting_reads)
@@ -60,7 +57,7 @@ impl<A: Send + 'static> Node<A> {
         } else {
             let mut log = Log { core: &mut self.core, wal: &mut self.disk.wal, members: &self.members };
             if let Some(forwarded_index) = self.requests.proposals.propose(&mut log, &*self.network.peers, now) {
-                self.service.commits.notifier.mark_awaited(forwarded_index);
+                self.service.commits.mark_awaited(forwarded_index);
             }
             self.changes.propose(
                 &mut self.core,
@@ -71,11 +68,7 @@ impl<A: Send + 'static> Node<A> {
                 now,
             );
         }
-        self.requests.leader_requests.send(&self.core, &mut self.requests.reads, now);
-        // Reads wait for the cluster ID, because a reader may need it.
-        if self.members.cluster_id().is_some() {
-            self.requests.reads.request_index(&mut self.core, now);
-        }
+        self.requests.ask_leader(&mut self.core, self.members.cluster_id().is_some(), now);
         self.service.commits.notify_followers(&mut self.core, &self.network.table, now);
     }
 
@@ -163,10 +156,7 @@ impl<A: Send + 'static> Node<A> {
                 self.changes.on_change_ignored();
             }
             self.core.record_term_hash(&entry);
-            self.snapshotter.local.count_published(entry_writes(&entry));
-            if self.disk.wal.is_full() && self.service.rules.may_free_space(&entry) {
-                self.snapshotter.local.note_free_space();
-            }
+            self.snapshotter.on_published(&entry, &self.disk.wal, &self.rules);
             // A diverged state would give wrong results. Dropping the reply channel instead tells
             // the client that the outcome is unknown.
             let has_diverged = self.integrity.has_diverged();
@@ -215,46 +205,14 @@ impl<A: Send + 'static> Node<A> {
         self.requests.proposals.retry_now();
     }
 
-    /// Releases the reads whose read index has been published, and the confirmed leader requests.
-    /// `reads` are the new responses to read-index requests.
-    ///
-    /// Returns whether these responses have unblocked the next read-index request, for which other
-    /// reads are waiting.
-    fn release_reads(&mut self, reads: Vec<ReadState>) -> bool {
-        let has_responses = !reads.is_empty();
-        let released = self.requests.reads.release(reads, self.service.commits.published());
-        if !released.is_empty() {
-            // A leader has responded, so it has compared this member's log with its own. After a
-            // restart, stale reads wait for that comparison.
-            self.integrity.checks.is_unconfirmed.store(false, Ordering::Release);
-        }
-        let is_loading = self.service.commits.is_loading();
-        let mut replies = Vec::with_capacity(released.len());
-        for (mut reply, deadline) in released {
-            if is_loading {
-                reply = with_deadline(reply, duration(deadline - self.now, self.settings.tick), Rejection::Behind);
-            }
-            replies.push(reply);
-        }
-        self.service.commits.release_reads(replies);
-        self.requests.leader_requests.release(&self.core, &self.requests.reads, self.service.commits.applied());
-        has_responses && self.requests.reads.need_request(self.now)
-    }
-
     /// Requests the snapshots that are due or that followers need, and frees or fetches old
     /// entries.
     fn maintain(&mut self, snapshot_messages: Vec<Message>) {
         let now = self.now;
         self.snapshotter.take_if_due(&self.core, &self.members, &mut self.service.commits, &self.disk.wal, now);
         for message in snapshot_messages {
-            let to = MemberId(message.to);
-            if self.network.table.get(to).health.is_hung {
-                // A transfer to a hung follower would stall. Report it as failed right away, which
-                // avoids copying the state.
-                self.snapshotter.sender.on_sent(to, false, &mut self.core, now);
-            } else {
-                self.snapshotter.copy_for(message, &mut self.core, &self.members, &mut self.service.commits);
-            }
+            let commits = &mut self.service.commits;
+            self.snapshotter.copy_for(message, &mut self.core, &self.members, &self.network.table, commits, now);
         }
         let published = self.service.commits.published();
         self.network.reconnect_after_startup(&self.core, &mut self.members, published);
@@ -262,7 +220,7 @@ impl<A: Send + 'static> Node<A> {
         if has_shrunk {
             self.trim_log();
         }
-        self.disk.fetcher.fetch_missing(&mut self.core, now);
+        self.disk.fetch_missing(&mut self.core, now);
     }
 
     /// Sends the batch of this iteration into the commit channel.

@@ -30,11 +30,6 @@ use crate::snapshots::Received;
 use crate::writes::queue::ForwardedBatch;
 use crate::{Node, Stopped};
 
-fn is_from_leader(message: &Message) -> bool {
-    use MessageType::{MsgAppend, MsgHeartbeat, MsgReadIndexResp, MsgTimeoutNow};
-    matches!(message.get_msg_type(), MsgAppend | MsgHeartbeat | MsgReadIndexResp | MsgTimeoutNow)
-}
-
 impl<A: Send + 'static> Node<A> {
     pub(crate) fn send(&self, messages: Vec<Message>) {
         if !messages.is_empty() {
@@ -51,14 +46,14 @@ impl<A: Send + 'static> Node<A> {
             is_corrupt: self.integrity.is_corrupt(),
             is_slow: self.succession.is_slow(),
             is_last_resort: self.settings.is_last_resort,
-            connected_voters: self.network.connected_voters,
-            disk_latency: self.disk.wal.meter.latency,
+            connected_voters: self.network.connected_voters(),
+            disk_latency: self.disk.wal.latency(),
         }
     }
 
     pub(crate) fn header(&self) -> MessageHeader {
-        let time = self.core.is_leader().then(|| self.network.clock.now());
-        let hashes = self.integrity.comparisons.hashes_at(self.service.commits.applied(), &self.core);
+        let time = self.network.time_to_send(&self.core);
+        let hashes = self.integrity.hashes_at(self.service.commits.applied(), &self.core);
         MessageHeader { term: self.core.status().term, time, health: self.health(), hashes, previous_log_hash: None }
     }
 
@@ -71,11 +66,11 @@ impl<A: Send + 'static> Node<A> {
             PeerEvent::PartialMessage { peer } => return self.on_partial_message(peer),
             PeerEvent::Snapshot { message } => self.snapshotter.open(message),
             PeerEvent::SnapshotSent { peer, delivered } => {
-                self.snapshotter.sender.on_sent(peer, delivered, &mut self.core, self.now);
+                self.snapshotter.on_sent(peer, delivered, &mut self.core, self.now);
             }
             // A follower has rejected a snapshot of this member's state. That state may be corrupt,
             // so verify it early.
-            PeerEvent::SnapshotRejected => self.integrity.verifier.expedite(),
+            PeerEvent::SnapshotRejected => self.integrity.suspect_corruption(),
             PeerEvent::Join { change, reply } => self.on_request(Request::Reconfigure { change, reply }),
             PeerEvent::Call { body, reply } => self.on_call(&body, reply),
             PeerEvent::Describe { reply } => self.on_request(Request::Describe { reply }),
@@ -95,7 +90,7 @@ impl<A: Send + 'static> Node<A> {
             PeerEvent::Preempted { .. } => {}
             PeerEvent::Displaced { by } => return Err(Stopped::Displaced { by }),
             PeerEvent::OtherCluster { at } => return Err(Stopped::OtherCluster { at }),
-            PeerEvent::ForeignMembers { urls } => self.network.foreign_members = urls,
+            PeerEvent::ForeignMembers { urls } => self.network.on_foreign_members(urls),
             PeerEvent::PeerVoters { voters } => return self.handshakes().check_voters(&voters),
             PeerEvent::CheckPeer { peer, process, log, reply } => {
                 self.handshakes().check_peer(peer, process, log, reply)
@@ -188,11 +183,11 @@ impl<A: Send + 'static> Node<A> {
                 // requests, so noticing the change later would drop this request too.
                 self.note_leadership();
                 if self.member_rejection().is_none() {
-                    self.requests.leader_requests.on_request(from, number, body, &self.core, &mut self.requests.reads);
+                    self.requests.on_forwarded_request(from, number, body, &self.core);
                 }
             }
             Some(Forward::LeaderResponse { number, term, body }) => {
-                self.requests.leader_requests.on_response(from, number, term, body, &self.core);
+                self.requests.on_leader_response(from, number, term, body, &self.core);
             }
             Some(Forward::LateDisk) => self.network.table.note_late_disk(from, self.now),
             None => self.count_rejected("forwarded command"),
@@ -236,15 +231,8 @@ impl<A: Send + 'static> Node<A> {
             return self.on_rejected(&message, rejection);
         }
 
-        self.network.table.note_message(from, self.now);
+        self.network.note_message(&message, time, &self.core, self.now);
         self.election.heard(from);
-        if is_from_leader(&message)
-            && message.term >= self.core.status().term
-            && let Some(time) = time
-        {
-            self.network.clock.follow(message.term, time);
-        }
-
         self.step_if_able(message);
         Ok(())
     }
@@ -282,7 +270,7 @@ impl<A: Send + 'static> Node<A> {
                 // notify it immediately.
                 let commit = self.core.status().commit;
                 if self.core.reached(from).is_some_and(|reached| reached < commit) {
-                    self.service.commits.notifier.mark_awaited(commit);
+                    self.service.commits.mark_awaited(commit);
                 }
                 self.core.step(message);
             }
@@ -345,26 +333,22 @@ impl<A: Send + 'static> Node<A> {
 
     /// Steps raft with a received snapshot once its file is open.
     pub(crate) fn on_received(&mut self, message: Message, received: Received) -> Result<(), Stopped> {
-        if self.snapshotter.receiver.is_installing() || self.integrity.has_loss() {
+        if self.integrity.has_loss() {
             return Ok(());
         }
         if !received.matches(&message) {
             self.count_rejected("snapshot meta");
             return Ok(());
         }
-        // If this member's log contradicts the sender's, it may hold the only copy of acknowledged
-        // writes, so the snapshot must not replace it.
         let from = MemberId(message.from);
         let published = self.service.commits.published();
-        self.integrity.comparisons.compare_snapshot(from, &received.meta, published, &self.core, self.now);
-        if self.integrity.contradicts(from) {
+        if !self.integrity.check_snapshot(from, &received.meta, published, &self.core, self.now) {
             self.count_rejected("diverged");
             return Ok(());
         }
         match admit(&message, &self.core) {
             Ok(()) => {
-                self.snapshotter.receiver.install(received);
-                self.core.step(message);
+                self.snapshotter.install(message, received, &mut self.core);
                 Ok(())
             }
             Err(rejection) => self.on_rejected(&message, rejection),

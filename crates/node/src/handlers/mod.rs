@@ -1,7 +1,9 @@
 //! The methods of `Node` that handle its events.
 //!
 //! A handler only connects the parts of the node. Each part keeps its own state, and takes what it
-//! needs from the others as arguments.
+//! needs from the others as arguments. A part has a public field only for a component that handlers
+//! lend to other parts or query, such as the WAL or the peer table. Handlers never assign to a
+//! part's fields, and never read the fields of such a component.
 //!
 //! | file | event |
 //! |---|---|

@@ -1,7 +1,7 @@
 //! Accepts or rejects the requests of this member's clients, and the writes that followers forward.
 
 use raftkv_channels as channel;
-use raftkv_channels::{COMMAND_BYTES_MAX, ChangeFailure, Failure, Rejection, Request, Space};
+use raftkv_channels::{COMMAND_BYTES_MAX, ChangeFailure, Rejection, Request, Space};
 use tracing::warn;
 
 use crate::Node;
@@ -13,19 +13,15 @@ impl<A: Send + 'static> Node<A> {
         let deadline = self.requests.deadline(self.now);
         match request {
             Request::Write { command, received_at, reply } => {
-                match self.write_rejection(|| (self.service.rules.space)(&command)) {
+                match self.write_rejection(|| (self.rules.space)(&command)) {
                     Some(rejection) => self.requests.proposals.reject(reply, rejection, self.now),
                     None => self.requests.proposals.accept(command, received_at, reply, deadline),
                 }
             }
-            Request::Read { reply } => match self.member_rejection() {
-                Some(rejection) => channel::respond(reply, Err(rejection)),
-                None => self.requests.reads.accept(reply, deadline),
-            },
-            Request::ToLeader { body, reply } => match self.member_rejection() {
-                Some(rejection) => channel::respond(reply, Err(Failure::Rejected(rejection))),
-                None => self.requests.leader_requests.accept(body, reply, deadline),
-            },
+            Request::Read { reply } => self.requests.on_read(reply, self.member_rejection(), self.now),
+            Request::ToLeader { body, reply } => {
+                self.requests.on_leader_request(body, reply, self.member_rejection(), self.now)
+            }
             Request::Batch(requests) => {
                 for request in requests {
                     self.on_request(request);
@@ -44,7 +40,7 @@ impl<A: Send + 'static> Node<A> {
             Request::HealthReports { reply } => self.find_health_reports(reply),
             Request::Verify { reply } => self.integrity.verify_all(reply, self.now),
             Request::TakeSnapshot { index, reply } => self.snapshotter.request(index, reply),
-            Request::RewriteFiles { reply } => self.snapshotter.rewriter.request(reply),
+            Request::RewriteFiles { reply } => self.snapshotter.request_rewrite(reply),
             Request::Copy { reply } => channel::respond(reply, self.service.copy_state(&self.core, &self.members)),
         }
     }
@@ -59,7 +55,7 @@ impl<A: Send + 'static> Node<A> {
             batch.reject(rejection);
         }
         batch.reject_if(Rejection::NotUnderstood { member: self.settings.id }, |command| {
-            !(self.service.rules.is_valid)(command)
+            !(self.rules.is_valid)(command)
         });
         self.requests.proposals.accept_forwarded(batch, &self.core);
     }
@@ -98,19 +94,13 @@ impl<A: Send + 'static> Node<A> {
     ///
     /// `space` tells whether the write grows the state. It is called only if a disk is full.
     fn write_rejection(&self, space: impl FnOnce() -> Space) -> Option<Rejection> {
-        if let Some(rejection) = self.member_rejection() {
-            Some(rejection)
-        } else if let Some(member) = self.disk.wal.lacks_space_for(self.settings.id, space) {
-            Some(Rejection::DiskFull { member })
-        } else if self.disk.hung.has_timed_out() {
-            Some(Rejection::DiskHung)
-        } else if self.requests.backlog.is_overdue(&self.core)
-            || self.in_flight_bytes() > self.snapshotter.policy().in_flight_bytes_max()
-        {
-            Some(Rejection::Busy)
-        } else {
-            None
-        }
+        let is_overloaded = || {
+            self.requests.are_commits_overdue(&self.core)
+                || self.in_flight_bytes() > self.snapshotter.policy().in_flight_bytes_max()
+        };
+        self.member_rejection()
+            .or_else(|| self.disk.write_rejection(self.settings.id, space))
+            .or_else(|| is_overloaded().then_some(Rejection::Busy))
     }
 
     /// Returns the size of the writes that this member has not yet stored and applied. Local
@@ -120,7 +110,7 @@ impl<A: Send + 'static> Node<A> {
         // A write can be pending, in the log and queued for the disk at the same time. Taking the
         // maximum counts it only once.
         let in_log = self.core.log_memory_bytes_after(self.service.commits.published());
-        let unpublished = in_log.max(self.requests.proposals.own.pending.bytes() as u64);
+        let unpublished = in_log.max(self.requests.proposals.admitted_bytes());
         (unpublished + unapplied).max(self.disk.wal.queued_bytes())
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use raftkv_channels as channel;
 use raftkv_cluster::discovery::ClusterView;
-use raftkv_cluster::status::{Lags, MemberStatus, NodeStatus, Position, Positions, Queues, WalStatus};
+use raftkv_cluster::status::{Lags, MemberStatus, NodeStatus, Position, Positions, WalStatus};
 use raftkv_cluster::{ClusterId, LogPosition, MemberId};
 use tokio::sync::oneshot;
 
@@ -53,17 +53,12 @@ impl<A: Send + 'static> Node<A> {
             position: self.position(),
             members: members.collect(),
             upgrade_waits_for: self.outdated_members(),
-            snapshot: self.snapshotter.local.status(),
+            snapshot: self.snapshotter.status(),
             wal: WalStatus { hung: self.disk.hung.hangs(), ..self.disk.wal.status() },
-            queues: Queues {
-                proposals: self.requests.proposals.own.len(),
-                proposed_bytes: self.requests.proposals.own.bytes(),
-                reads: self.requests.reads.len(),
-                unapplied_bytes: self.service.commits.backlog_bytes(),
-            },
-            findings: self.integrity.findings.open_after(oldest_finding),
-            verify_error: self.integrity.verifier.error.clone(),
-            set_aside: self.integrity.checks.set_aside.lock().iter().map(|dir| dir.display().to_string()).collect(),
+            queues: self.requests.queues(&self.service.commits),
+            findings: self.integrity.findings(oldest_finding),
+            verify_error: self.integrity.verify_error(),
+            set_aside: self.integrity.leftover_copies(),
         }
     }
 

@@ -20,7 +20,7 @@ impl<A: Send + 'static> Node<A> {
         self.advance_election_clock();
         self.maintain_members();
         self.succession.tick(&mut self.core, &self.network.table, self.now);
-        if self.requests.backlog.is_overdue(&self.core) {
+        if self.requests.are_commits_overdue(&self.core) {
             self.succession.transfer_to_better_connected(&mut self.core, &self.network.table, self.now);
         }
         self.expire_requests();
@@ -39,11 +39,9 @@ impl<A: Send + 'static> Node<A> {
 
     /// Updates what this member knows about the time, its memory, disk and service, and its peers.
     fn observe(&mut self) {
-        if self.core.is_leader() {
-            self.network.clock.synchronize(self.network.peers.system_clocks());
-        }
-        self.service.usage.log_bytes.store(self.core.log_memory_bytes(), Ordering::Relaxed);
-        self.requests.backlog.tick(&self.core);
+        self.network.synchronize_clock(&self.core);
+        self.usage.log_bytes.store(self.core.log_memory_bytes(), Ordering::Relaxed);
+        self.requests.tick(&self.core);
         self.observe_disk();
         self.observe_service();
         let connections = self.network.peers.status();
@@ -52,8 +50,7 @@ impl<A: Send + 'static> Node<A> {
     }
 
     fn observe_disk(&mut self) {
-        self.disk.tick(&mut self.core, self.now);
-        self.service.usage.is_disk_hung.store(self.disk.hung.hangs(), Ordering::Relaxed);
+        self.disk.tick(&mut self.core, &self.usage, self.now);
         if self.disk.hung.is_late() {
             let id = self.settings.id;
             self.network.table.note_late_disk(id, self.now);
@@ -66,11 +63,7 @@ impl<A: Send + 'static> Node<A> {
     }
 
     fn observe_service(&mut self) {
-        self.service.tick(
-            &self.integrity.checks,
-            self.requests.leader_requests.service.oldest_waiting(),
-            &self.network.table,
-        );
+        self.service.tick(&self.network.table);
         self.network.table.note_hung_service(self.service.hung.should_not_lead());
         // The campaign is only delayed, not prevented, because this member may have the only
         // up-to-date log.
@@ -78,24 +71,18 @@ impl<A: Send + 'static> Node<A> {
     }
 
     fn observe_peers(&mut self, connections: &[PeerStatus]) {
-        self.network.count_connected_voters(connections, &self.core.configuration().voters);
-        self.network.table.note_health(self.settings.id, self.health());
-        self.network.table.tick(&self.core, &self.members, self.service.commits.published(), self.now);
-        self.network.trends.tick(&self.core, &self.members, &self.network.table, connections, self.now);
-
+        let published = self.service.commits.published();
+        self.network.tick(self.health(), connections, &self.core, &self.members, published, self.now);
         self.requests.proposals.sample(&self.core, connections, self.settings.election_timeout(), self.now);
         self.requests.proposals.observe(&self.core, &self.network.table);
     }
 
     fn observe_delays(&mut self, connections: &[PeerStatus]) {
-        self.delays.record_tick(self.settings.tick);
-        if let Some(longest) = self.disk.wal.meter.take_longest_fsync() {
-            self.delays.record_fsync(longest);
-        }
-        self.delays.record_round_trips(connections);
-        self.delays.record_acknowledgements(&self.core, &self.network.table, self.now);
-        if let Some(delays) = self.delays.sample_if_due() {
-            *self.service.usage.delays.lock() = delays;
+        let table = &self.network.table;
+        let summary =
+            self.delays.tick(self.settings.tick, &self.core, &mut self.disk.wal, table, connections, self.now);
+        if let Some(summary) = summary {
+            *self.usage.delays.lock() = summary;
         }
     }
 
@@ -110,7 +97,7 @@ impl<A: Send + 'static> Node<A> {
     /// Proposes the membership changes that are due, and sends snapshots to members that need one.
     fn maintain_members(&mut self) {
         self.changes.tick(&mut self.core, &self.members, self.now);
-        self.snapshotter.sender.tick(&mut self.core, &self.members, &mut self.network.table, self.now);
+        self.snapshotter.retry_transfers(&mut self.core, &self.members, &mut self.network.table, self.now);
 
         let configuration = self.core.configuration();
         let is_learner = !configuration.voters.contains(&self.settings.id);
@@ -132,34 +119,13 @@ impl<A: Send + 'static> Node<A> {
         let summary = self.handshakes().log_summary();
         self.network.peers.set_log_summary(summary);
         let header = self.header();
-        self.verify();
+        let commits = &mut self.service.commits;
+        self.snapshotter.repair_or_verify(&mut self.integrity, &self.core, commits, &self.disk.wal, self.now);
         self.integrity.tick(header, &self.core, &self.members, &*self.network.peers, self.now)
-    }
-
-    /// Begins a repair if a verification has just found a bad file, or starts the next
-    /// verification.
-    fn verify(&mut self) {
-        let is_complete = self.integrity.verifier.collect(self.now);
-        if is_complete {
-            self.metrics.integrity_verifications.inc();
-            if self.integrity.needs_new_files() {
-                return self.snapshotter.local.repair.begin(&self.core, &self.disk.wal);
-            }
-        }
-        if let Some(snapshot) = self.snapshotter.local.snapshot_to_verify() {
-            self.integrity.verifier.start_if_due(&mut self.service.commits, snapshot, self.now);
-        }
     }
 
     /// Compacts the entries that are no longer worth keeping for followers.
     pub(crate) fn trim_log(&mut self) {
-        self.snapshotter.trim_log(
-            &mut self.core,
-            &self.members,
-            &self.network.table,
-            &self.disk.wal,
-            &self.service.usage,
-            self.now,
-        );
+        self.snapshotter.trim_log(&mut self.core, &self.members, &self.network.table, &self.disk.wal, self.now);
     }
 }

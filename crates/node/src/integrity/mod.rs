@@ -29,15 +29,18 @@ use std::sync::atomic::Ordering::{Relaxed, Release};
 use raft::eraftpb::MessageType;
 use raftkv_channels as channel;
 use raftkv_channels::state_checks::StateChecks;
-use raftkv_cluster::MemberId;
-use raftkv_cluster::status::{FindingKind, Verification};
-use raftkv_transport::{MessageHeader, Packet, Peers};
+use raftkv_cluster::metrics::Metrics;
+use raftkv_cluster::status::{Finding, FindingKind, Verification};
+use raftkv_cluster::{LogPosition, MemberId};
+use raftkv_transport::{Hashes, MessageHeader, Packet, Peers};
+use raftkv_wal::snapshot::Meta;
 use tokio::sync::oneshot;
 
 use self::comparisons::{Comparisons, PeerDifference};
 use self::findings::Findings;
 use self::reports::Reports;
 use self::verifier::Verifier;
+use crate::commits::Commits;
 use crate::core::Core;
 use crate::formats::call::{Call, to_json};
 use crate::formats::integrity_report::{Faults, IntegrityReport};
@@ -65,10 +68,10 @@ pub struct Integrity {
     id: MemberId,
     boot: u64,
     election_ticks: u64,
-    pub checks: Arc<StateChecks>,
-    pub comparisons: Comparisons,
-    pub verifier: Verifier,
-    pub findings: Findings,
+    checks: Arc<StateChecks>,
+    comparisons: Comparisons,
+    verifier: Verifier,
+    findings: Findings,
     reports: Reports,
     /// The checks that fail on this member now.
     faults: Faults,
@@ -81,6 +84,7 @@ pub struct Integrity {
     fault_request: Option<u64>,
     waiting: Vec<PendingVerification>,
     loss: Option<Loss>,
+    metrics: Arc<Metrics>,
 }
 
 /// A leader's claim that this member has acknowledged entries that its log lacks.
@@ -103,7 +107,10 @@ struct PendingVerification {
 }
 
 impl Integrity {
-    pub fn new<A>(settings: &Settings, io: &NodeIo<A>) -> Self {
+    /// `is_fresh` tells whether the member starts with an unused log.
+    pub fn new<A>(settings: &Settings, io: &NodeIo<A>, is_fresh: bool) -> Self {
+        // After a restart, stale reads first wait for a leader to compare this member's log.
+        io.checks.is_unconfirmed.store(!is_fresh, Relaxed);
         Integrity {
             id: settings.id,
             boot: settings.process.boot,
@@ -119,6 +126,7 @@ impl Integrity {
             fault_request: None,
             waiting: Vec::new(),
             loss: None,
+            metrics: io.metrics.clone(),
         }
     }
 
@@ -129,7 +137,7 @@ impl Integrity {
 
     /// Whether corrupt files were set aside, and new files can be written from the in-memory state.
     /// That requires that the member has no other fault.
-    pub fn needs_new_files(&self) -> bool {
+    fn needs_new_files(&self) -> bool {
         let has_only_file_fault = self.verifier.faults.keys().eq([&FindingKind::File]);
         self.verifier.may_repair && has_only_file_fault && self.fault_request.is_none()
     }
@@ -140,7 +148,7 @@ impl Integrity {
     }
 
     /// Whether the log of a peer contradicts this member's.
-    pub fn contradicts(&self, peer: MemberId) -> bool {
+    fn contradicts(&self, peer: MemberId) -> bool {
         self.comparisons.difference(peer).is_some_and(|difference| difference.kind == FindingKind::Log)
     }
 
@@ -207,6 +215,63 @@ impl Integrity {
         }
     }
 
+    /// Compares a snapshot from a peer with this member's log. Returns whether the snapshot may be
+    /// installed.
+    ///
+    /// If this member's log contradicts the sender's, it may hold the only copy of acknowledged
+    /// writes, so the snapshot must not replace it.
+    pub fn check_snapshot(&mut self, from: MemberId, meta: &Meta, published: u64, core: &Core, now: Tick) -> bool {
+        self.comparisons.compare_snapshot(from, meta, published, core, now);
+        !self.contradicts(from)
+    }
+
+    /// Returns the hashes at the `applied` entry, for the header of a message.
+    pub fn hashes_at(&self, applied: u64, core: &Core) -> Option<Hashes> {
+        self.comparisons.hashes_at(applied, core)
+    }
+
+    /// Releases the stale reads that wait after a restart until a leader has compared this member's
+    /// log with its own.
+    pub fn confirm_log(&self) {
+        self.checks.is_unconfirmed.store(false, Release);
+    }
+
+    /// Makes a verification due now, because there is a sign of corruption.
+    pub fn suspect_corruption(&mut self) {
+        self.verifier.expedite();
+    }
+
+    /// Records the result of a finished verification. Returns whether it has just found corrupt
+    /// files that a repair can replace.
+    pub fn collect_verification(&mut self, now: Tick) -> bool {
+        let is_complete = self.verifier.collect(now);
+        if is_complete {
+            self.metrics.integrity_verifications.inc();
+        }
+        is_complete && self.needs_new_files()
+    }
+
+    /// Starts a verification if one is due. `snapshot` is the position of the snapshot that a
+    /// restart would load.
+    pub fn verify_if_due<A>(&mut self, commits: &mut Commits<A>, snapshot: LogPosition, now: Tick) {
+        self.verifier.start_if_due(commits, snapshot, now);
+    }
+
+    /// Returns the findings that were still open after the tick `since`.
+    pub fn findings(&self, since: Tick) -> Vec<Finding> {
+        self.findings.open_after(since)
+    }
+
+    /// Returns why the last verification could not read the files, if it could not.
+    pub fn verify_error(&self) -> Option<String> {
+        self.verifier.error.clone()
+    }
+
+    /// Returns the paths of the copies of older data in the data directory.
+    pub fn leftover_copies(&self) -> Vec<String> {
+        self.checks.set_aside.lock().iter().map(|dir| dir.display().to_string()).collect()
+    }
+
     /// Forgets what an earlier process of a peer has reported or requested.
     pub fn on_restart(&mut self, peer: MemberId) {
         self.comparisons.forget(|id| id == peer);
@@ -270,7 +335,7 @@ impl Integrity {
     ) -> Result<(), Stopped> {
         self.verify_if_suspect();
         if now.ticks_since_start() == UNCONFIRMED_TIMEOUTS * self.election_ticks {
-            self.checks.is_unconfirmed.store(false, Release);
+            self.confirm_log();
         }
 
         for response in self.reports.take_responses() {

@@ -11,13 +11,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use raft::eraftpb::{Message, MessageType};
 use raftkv_channels::Leadership;
-use raftkv_channels::clock::{Clock, ClockRole};
-use raftkv_cluster::health::ConnectionError;
+use raftkv_channels::clock::{Clock, ClockRole, Timestamp};
+use raftkv_cluster::health::{ConnectionError, Symptom};
 use raftkv_cluster::status::{CLOCK_DRIFT_SECONDS_MAX, Lag, Lags, PeerStatus};
 use raftkv_cluster::{MemberId, PeerUrl};
-use raftkv_transport::{MessageHeader, Packet, PeerEvent, Peers};
+use raftkv_transport::{MessageHeader, Packet, PeerEvent, Peers, ReportedHealth};
 use tokio::sync::mpsc;
 
+use crate::Settings;
 use crate::core::{Core, raft_rs};
 use crate::membership::members::Members;
 use crate::membership::peer_table::PeerTable;
@@ -27,24 +28,86 @@ use crate::timer::Tick;
 /// The connections to the peers, and what this member has observed through them.
 pub struct Network {
     pub peers: Box<dyn Peers>,
-    pub events: mpsc::Receiver<PeerEvent>,
+    events: mpsc::Receiver<PeerEvent>,
     pub table: PeerTable,
-    pub trends: Trends,
+    trends: Trends,
     /// The cluster's clock. The leader's messages carry its time.
-    pub clock: Arc<Clock>,
+    clock: Arc<Clock>,
     /// Whether this member has watchers. A follower reports the flag to the leader, which then
     /// announces each commit immediately.
-    pub has_watchers: Arc<AtomicBool>,
+    has_watchers: Arc<AtomicBool>,
     /// The number of other voters that had an open stream to this member at the last tick.
-    pub connected_voters: u8,
+    connected_voters: u8,
     /// The URLs of members of other clusters that this member lists as peers, or that list this
     /// member as a peer.
-    pub foreign_members: Vec<PeerUrl>,
+    foreign_members: Vec<PeerUrl>,
     /// The last log index at startup, until that entry is applied or overwritten.
-    pub last_index_at_start: Option<u64>,
+    last_index_at_start: Option<u64>,
 }
 
 impl Network {
+    /// `applied` is the index of the last entry that the service has applied at startup.
+    pub fn new(
+        settings: &Settings,
+        peers: Box<dyn Peers>,
+        events: mpsc::Receiver<PeerEvent>,
+        clock: Arc<Clock>,
+        has_watchers: Arc<AtomicBool>,
+        core: &Core,
+        applied: u64,
+    ) -> Self {
+        Network {
+            peers,
+            events,
+            table: PeerTable::new(settings.id, settings.election_ticks as u64),
+            trends: Trends::default(),
+            clock,
+            has_watchers,
+            connected_voters: 0,
+            foreign_members: Vec::new(),
+            // Only unapplied entries make it necessary to reset the transport's members later. A
+            // needless reset would harm a joining member: it has the current URLs from a peer,
+            // while its own log only has the initial members' original URLs.
+            last_index_at_start: (core.last_index() > applied).then(|| core.last_index()),
+        }
+    }
+
+    /// Waits for the transport's next event.
+    pub async fn next_event(&mut self) -> Option<PeerEvent> {
+        self.events.recv().await
+    }
+
+    /// Returns an event that the transport has already sent.
+    pub fn try_next_event(&mut self) -> Option<PeerEvent> {
+        self.events.try_recv().ok()
+    }
+
+    /// Returns the cluster's time for the header of a message. Only a leader sends the time.
+    pub fn time_to_send(&self, core: &Core) -> Option<Timestamp> {
+        core.is_leader().then(|| self.clock.now())
+    }
+
+    /// Records that the sender of a valid message is reachable. If the sender is the current leader,
+    /// this member's clock follows `time`.
+    pub fn note_message(&mut self, message: &Message, time: Option<Timestamp>, core: &Core, now: Tick) {
+        use MessageType::{MsgAppend, MsgHeartbeat, MsgReadIndexResp, MsgTimeoutNow};
+
+        self.table.note_message(MemberId(message.from), now);
+        if matches!(message.get_msg_type(), MsgAppend | MsgHeartbeat | MsgReadIndexResp | MsgTimeoutNow)
+            && message.term >= core.status().term
+            && let Some(time) = time
+        {
+            self.clock.follow(message.term, time);
+        }
+    }
+
+    /// On a leader, adjusts the cluster's clock to the system clocks of the members.
+    pub fn synchronize_clock(&self, core: &Core) {
+        if core.is_leader() {
+            self.clock.synchronize(self.peers.system_clocks());
+        }
+    }
+
     /// Sends each message with this member's `header`.
     pub fn send(&self, messages: Vec<Message>, header: MessageHeader, core: &Core) {
         let has_watchers = self.has_watchers.load(Ordering::Relaxed);
@@ -99,10 +162,42 @@ impl Network {
         self.peers.set_leader(leader);
     }
 
-    /// Updates the number of other voters that have an open stream to this member.
-    pub fn count_connected_voters(&mut self, connections: &[PeerStatus], voters: &[MemberId]) {
+    /// Updates the health and the trend of each member. `own` is this member's health.
+    pub fn tick(
+        &mut self,
+        own: ReportedHealth,
+        connections: &[PeerStatus],
+        core: &Core,
+        members: &Members,
+        published: u64,
+        now: Tick,
+    ) {
+        let voters = &core.configuration().voters;
         let connected = connections.iter().filter(|peer| peer.stream_in && voters.contains(&peer.id));
         self.connected_voters = connected.count().try_into().unwrap_or(u8::MAX);
+        self.table.note_health(core.status().id, ReportedHealth { connected_voters: self.connected_voters, ..own });
+        self.table.tick(core, members, published, now);
+        self.trends.tick(core, members, &self.table, connections, now);
+    }
+
+    /// Returns the number of other voters that had an open stream to this member at the last tick.
+    pub fn connected_voters(&self) -> u8 {
+        self.connected_voters
+    }
+
+    /// Records the members of other clusters that the transport has found among the peers.
+    pub fn on_foreign_members(&mut self, urls: Vec<PeerUrl>) {
+        self.foreign_members = urls;
+    }
+
+    /// Returns the symptom of a peer that belongs to another cluster, if there is one.
+    pub fn foreign_member_symptom(&self) -> Option<Symptom> {
+        self.foreign_members.first().cloned().map(Symptom::ForeignMember)
+    }
+
+    /// Returns the symptom of a clock that differs from the clocks of most peers, if it does.
+    pub fn clock_symptom(&self) -> Option<Symptom> {
+        clock_skew(&self.peers.status()).map(|seconds| Symptom::ClockSkewed { seconds })
     }
 
     /// Counts a follower toward this leader's quorum while its forwarded writes keep arriving. On a
@@ -148,7 +243,7 @@ impl Network {
 
 /// Returns the skew between this member's clock and the clocks of most connected peers, in seconds.
 /// Returns `None` unless the skew exceeds `CLOCK_DRIFT_SECONDS_MAX`.
-pub fn clock_skew(peers: &[PeerStatus]) -> Option<f64> {
+fn clock_skew(peers: &[PeerStatus]) -> Option<f64> {
     // The peer may have read its clock at any moment of the round trip, so subtract that
     // uncertainty.
     let proven_drift = |peer: &PeerStatus| Some(peer.clock_drift_seconds?.abs() - peer.round_trip_seconds? / 2.0);

@@ -137,7 +137,7 @@ pub struct Changes {
     catch_up: CatchUp,
     liveness_check: LivenessCheck,
     /// The calls to the leader that have no response yet.
-    pub forwards: JoinSet<Forwarded>,
+    forwards: JoinSet<Forwarded>,
 }
 
 impl Changes {
@@ -359,6 +359,11 @@ impl Changes {
             }
         }
         Ok(decision)
+    }
+
+    /// Waits for the leader's response to a forwarded change. Returns `None` if none is expected.
+    pub async fn next_forwarded(&mut self) -> Option<Result<Forwarded, JoinError>> {
+        self.forwards.join_next().await
     }
 
     /// Handles the leader's response to a forwarded change.

@@ -29,16 +29,20 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft::eraftpb::{Message, SnapshotMetadata};
+use raft::eraftpb::{Entry, Message, SnapshotMetadata};
 use raftkv_base::rare_paths::count_reached;
 use raftkv_channels as channel;
 use raftkv_channels::usage::Usage;
 use raftkv_cluster::MemberId;
+use raftkv_cluster::health::Symptom;
+use raftkv_cluster::metrics::Metrics;
+use raftkv_cluster::status::SnapshotStatus;
+use raftkv_transport::Peers;
 use raftkv_wal as wal;
 use raftkv_wal::snapshot::Snapshots;
 use tokio::sync::oneshot;
 use tokio::task::JoinError;
-use tracing::info;
+use tracing::{info, warn};
 
 use self::meta::copy_state;
 pub use self::meta::metadata;
@@ -50,9 +54,12 @@ use self::taking::LocalSnapshots;
 pub use self::taking::StartupSnapshot;
 pub use self::tasks::{Finished, Received};
 use self::tasks::{SnapshotTasks, Taken};
+use crate::Rules;
 use crate::commits::Commits;
 use crate::core::Core;
+use crate::core::memory_log::entry_writes;
 use crate::disk::durable_log::DurableLog;
+use crate::integrity::Integrity;
 use crate::membership::members::Members;
 use crate::membership::peer_table::PeerTable;
 use crate::timer::Tick;
@@ -62,11 +69,13 @@ const SLOW_TIMEOUTS: u64 = 10;
 
 /// The parts of the node that handle snapshots.
 pub struct Snapshotter {
-    pub local: LocalSnapshots,
-    pub sender: SnapshotSender,
-    pub receiver: SnapshotReceiver,
-    pub rewriter: Rewriter,
+    local: LocalSnapshots,
+    sender: SnapshotSender,
+    receiver: SnapshotReceiver,
+    rewriter: Rewriter,
     tasks: SnapshotTasks,
+    /// The size of the state and the free disk space.
+    usage: Arc<Usage>,
     /// The pending snapshot requests: the index that the snapshot must include, and the reply
     /// channel of the waiting client.
     requests: Vec<(u64, oneshot::Sender<()>)>,
@@ -77,6 +86,7 @@ impl Snapshotter {
         id: MemberId,
         files: Arc<Snapshots>,
         origin: StartupSnapshot,
+        usage: Arc<Usage>,
         tick: Duration,
         is_temporary: bool,
     ) -> Self {
@@ -86,6 +96,7 @@ impl Snapshotter {
             receiver: SnapshotReceiver::default(),
             rewriter: Rewriter::default(),
             tasks: SnapshotTasks::new(files),
+            usage,
             requests: Vec::new(),
         }
     }
@@ -106,6 +117,19 @@ impl Snapshotter {
         self.local.request(index);
         self.requests.retain(|(_, reply)| !reply.is_closed());
         self.requests.push((index, reply));
+    }
+
+    /// Requests a rewrite of this member's files. `reply` gets whether all older files are gone.
+    pub fn request_rewrite(&mut self, reply: oneshot::Sender<bool>) {
+        self.rewriter.request(reply);
+    }
+
+    /// Counts a published entry toward the next snapshot.
+    pub fn on_published(&mut self, entry: &Entry, wal: &DurableLog, rules: &Rules) {
+        self.local.count_published(entry_writes(entry));
+        if wal.is_full() && rules.may_free_space(entry) {
+            self.local.note_free_space();
+        }
     }
 
     /// Starts a snapshot of this member's state if one is due, and responds to the requests for
@@ -134,8 +158,58 @@ impl Snapshotter {
         }
     }
 
+    /// Handles the result of a background task.
+    ///
+    /// Returns a snapshot from the leader once its file is open, along with the leader's message.
+    /// The caller validates both, and then calls [`Snapshotter::install`].
+    pub fn on_finished(
+        &mut self,
+        finished: Finished,
+        core: &Core,
+        wal: &DurableLog,
+        peers: &dyn Peers,
+        metrics: &Metrics,
+        now: Tick,
+    ) -> Option<(Message, Received)> {
+        match finished {
+            Finished::Taken(taken) => {
+                if taken.is_err() {
+                    metrics.snapshot_failures.inc();
+                }
+                self.on_taken(taken, core, wal, now);
+            }
+            Finished::Copied(message, snapshot) => {
+                // This member may have lost its leadership while the service made the copy.
+                if core.awaits_transfer(&message) {
+                    peers.send_snapshot(*message, snapshot);
+                }
+            }
+            Finished::Removed(removed) => {
+                self.receiver.on_removed();
+                if let Err(error) = removed {
+                    warn!(%error, "cannot remove unused snapshots; retrying after the next snapshot");
+                }
+            }
+            Finished::Rewritten(deleted) => {
+                let deleted = deleted.inspect_err(|error| warn!(%error, "cannot delete the old snapshots"));
+                self.rewriter.finish(deleted.unwrap_or(false));
+            }
+            Finished::Purged(Ok(())) => {}
+            Finished::Purged(Err(error)) => {
+                warn!(%error, "cannot purge old snapshots; retrying after the next snapshot")
+            }
+            // A further snapshot is dropped while one is being installed.
+            Finished::Opened(_, Ok(_)) if self.receiver.is_installing() => {}
+            Finished::Opened(message, Ok(received)) => return Some((*message, received)),
+            Finished::Opened(message, Err(error)) => {
+                warn!(from = message.from, %error, "cannot open the snapshot from the leader; waiting for another one")
+            }
+        }
+        None
+    }
+
     /// Handles the result of [`Snapshotter::take_if_due`].
-    pub fn on_taken(&mut self, result: Result<Taken, wal::Error>, core: &Core, wal: &DurableLog, now: Tick) {
+    fn on_taken(&mut self, result: Result<Taken, wal::Error>, core: &Core, wal: &DurableLog, now: Tick) {
         match result {
             Ok(taken) => {
                 let is_newest = self.local.on_success(taken, core, wal, now);
@@ -156,8 +230,16 @@ impl Snapshotter {
         message: Message,
         core: &mut Core,
         members: &Members,
+        table: &PeerTable,
         commits: &mut Commits<A>,
+        now: Tick,
     ) {
+        let to = MemberId(message.to);
+        if table.get(to).health.is_hung {
+            // A transfer to a hung follower would stall. Report it as failed right away, which
+            // avoids copying the state.
+            return self.on_sent(to, false, core, now);
+        }
         let has_begun = core.begin_snapshot_transfer(&message, commits.published());
         if has_begun {
             let state = copy_state(core, members, commits);
@@ -165,9 +247,25 @@ impl Snapshotter {
         }
     }
 
+    /// Handles the end of a transfer to a follower.
+    pub fn on_sent(&mut self, follower: MemberId, is_delivered: bool, core: &mut Core, now: Tick) {
+        self.sender.on_sent(follower, is_delivered, core, now);
+    }
+
+    /// Retries the transfers that have failed. Call it once per tick.
+    pub fn retry_transfers(&mut self, core: &mut Core, members: &Members, table: &mut PeerTable, now: Tick) {
+        self.sender.tick(core, members, table, now);
+    }
+
     /// Opens a snapshot from the leader, whose file is verified and durable.
     pub fn open(&mut self, message: Message) {
         self.receiver.open(message, &mut self.tasks);
+    }
+
+    /// Passes a validated snapshot to raft, and keeps its file open for [`Snapshotter::restore`].
+    pub fn install(&mut self, message: Message, received: Received, core: &mut Core) {
+        self.receiver.install(received);
+        core.step(message);
     }
 
     /// Deletes the snapshot files that were received or written, but never came into use.
@@ -208,19 +306,11 @@ impl Snapshotter {
 
     /// Compacts the log by the rules in [`retention`], and then compacts the WAL to match. If disk
     /// space is short, this drops all entries and snapshots that a restart does not need.
-    pub fn trim_log(
-        &mut self,
-        core: &mut Core,
-        members: &Members,
-        table: &PeerTable,
-        wal: &DurableLog,
-        usage: &Usage,
-        now: Tick,
-    ) {
+    pub fn trim_log(&mut self, core: &mut Core, members: &Members, table: &PeerTable, wal: &DurableLog, now: Tick) {
         if core.is_restoring() {
             return;
         }
-        let snapshot_bytes = self.local.retention.snapshot_bytes(usage);
+        let snapshot_bytes = self.local.retention.snapshot_bytes(&self.usage);
         if self.local.running.is_none() {
             self.local.retention.state_bytes = snapshot_bytes;
         }
@@ -229,8 +319,7 @@ impl Snapshotter {
         core.trim(needed_after, if has_peers { retained_bytes(snapshot_bytes) } else { 0 });
         core.trim(u64::MAX, retained_bytes_max(snapshot_bytes));
 
-        let disk = *usage.disk.lock();
-        self.rewriter.is_short_of_space = disk.free_bytes < disk.needed_bytes;
+        let disk = *self.usage.disk.lock();
         // The size of an incoming snapshot is not known in advance. So the only sign that it needs
         // more space is that writing it has failed.
         let is_short =
@@ -258,7 +347,9 @@ impl Snapshotter {
         }
         let needed_after = slowest_follower(core, members, table, now).unwrap_or(u64::MAX);
         let replicated = published.min(needed_after);
-        self.rewriter.start_if_due(&self.local, wal, core.last_index(), replicated, now);
+        let disk = *self.usage.disk.lock();
+        let has_space = disk.free_bytes >= disk.needed_bytes;
+        self.rewriter.start_if_due(&self.local, wal, has_space, core.last_index(), replicated, now);
         let may_delete = self.rewriter.advance(&mut self.local, published, replicated, now);
         if may_delete {
             // Drop the old entries from memory too. A new member could otherwise still receive the
@@ -269,6 +360,34 @@ impl Snapshotter {
             self.local.compact(base, wal);
             self.rewriter.delete(base.index, &self.local, wal, &mut self.tasks);
         }
+    }
+
+    /// Begins a repair if a verification has just found a corrupt file. Otherwise starts the next
+    /// verification if it is due.
+    pub fn repair_or_verify<A>(
+        &mut self,
+        integrity: &mut Integrity,
+        core: &Core,
+        commits: &mut Commits<A>,
+        wal: &DurableLog,
+        now: Tick,
+    ) {
+        let needs_repair = integrity.collect_verification(now);
+        if needs_repair {
+            self.local.repair.begin(core, wal);
+        } else if let Some(snapshot) = self.local.snapshot_to_verify() {
+            integrity.verify_if_due(commits, snapshot, now);
+        }
+    }
+
+    /// Describes the newest snapshot and the start of the log.
+    pub fn status(&self) -> SnapshotStatus {
+        self.local.status()
+    }
+
+    /// Returns the symptom of a failed snapshot, until a later snapshot succeeds.
+    pub fn symptom(&self) -> Option<Symptom> {
+        self.local.error.clone().map(Symptom::SnapshotFailed)
     }
 
     /// Panics if the snapshots are inconsistent with the log, or if a job waits for a task that

@@ -31,8 +31,6 @@ pub struct Rewriter {
     running: Option<Rewrite>,
     /// The last log index at the start of the previous rewrite.
     previous_index: u64,
-    /// Whether a new segment would take the space that the next snapshot needs.
-    pub(super) is_short_of_space: bool,
 }
 
 struct Rewrite {
@@ -61,11 +59,13 @@ impl Rewriter {
     /// Starts a rewrite if a request is waiting and no rewrite is running.
     ///
     /// The log ends at `last_index`. The entries up to `replicated` are committed, and no reachable
-    /// follower still needs them.
+    /// follower still needs them. `has_space` tells whether the disk has room for a new segment in
+    /// addition to the next snapshot.
     pub(super) fn start_if_due(
         &mut self,
         local: &LocalSnapshots,
         wal: &DurableLog,
+        has_space: bool,
         last_index: u64,
         replicated: u64,
         now: Tick,
@@ -82,12 +82,11 @@ impl Rewriter {
         }
         // Start a new segment only if the disk also has space for a snapshot. Only a snapshot frees
         // segments, so the disk would stay full if the snapshot no longer fit.
-        let has_retired_segments = !self.is_short_of_space;
-        if has_retired_segments {
+        if has_space {
             wal.retire_segments();
         }
         let step = Step::Replicating { until: now + WAIT_TICKS_MAX };
-        self.running = Some(Rewrite { replies, last_index, has_retired_segments, step });
+        self.running = Some(Rewrite { replies, last_index, has_retired_segments: has_space, step });
     }
 
     /// Requests the snapshot once the old entries are replicated, or the wait for them has timed

@@ -59,11 +59,11 @@ pub struct LocalSnapshots {
     /// disk.
     paused_until: Tick,
     pub(super) triggers: Triggers,
-    pub repair: Repair,
+    pub(super) repair: Repair,
     /// The highest index that an operator has asked a snapshot to include, or 0.
     requested_index: u64,
     /// Why the last attempt failed.
-    pub error: Option<SnapshotFailure>,
+    pub(super) error: Option<SnapshotFailure>,
 }
 
 /// Why a snapshot is due.

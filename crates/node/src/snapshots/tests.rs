@@ -24,7 +24,7 @@ fn new_snapshotter(id: u64, index: u64, file_bytes: u64) -> Snapshotter {
     let retention = LogRetention::new(SnapshotPolicy::default(), index, file_bytes);
     let newest = meta_at(index).position();
     let origin = StartupSnapshot { retention, newest, log: Growth::default(), log_base: 1 };
-    Snapshotter::new(MemberId(id), Arc::new(files), origin, Duration::from_millis(100), false)
+    Snapshotter::new(MemberId(id), Arc::new(files), origin, Arc::default(), Duration::from_millis(100), false)
 }
 
 /// Returns the metadata of a snapshot with members 1 to 3.
@@ -66,7 +66,7 @@ fn leader() -> Core {
 
 /// Returns the index after which the log of [`leader`] begins, once it is trimmed at this tick. The
 /// newest snapshot is at entry 30, and member 3 was last heard at tick 0.
-fn trimmed_log_start(usage: &Usage, now: Tick) -> u64 {
+fn trimmed_log_start(usage: Usage, now: Tick) -> u64 {
     let members = Members::new(MemberId(1), &meta_at(1), BTreeMap::new(), false);
     let mut table = PeerTable::new(MemberId(1), 10);
     table.note_message(MemberId(3), Tick(0));
@@ -74,7 +74,8 @@ fn trimmed_log_start(usage: &Usage, now: Tick) -> u64 {
     let mut snapshotter = new_snapshotter(1, 30, 0);
     let mut core = leader();
     assert!(snapshotter.shrink_memory(&mut core, 72));
-    snapshotter.trim_log(&mut core, &members, &table, &wal, usage, now);
+    snapshotter.usage = Arc::new(usage);
+    snapshotter.trim_log(&mut core, &members, &table, &wal, now);
     assert_eq!(core.memory_start().index, 70, "memory holds only the tail");
     core.log_start().index
 }
@@ -82,8 +83,8 @@ fn trimmed_log_start(usage: &Usage, now: Tick) -> u64 {
 #[test]
 fn retained_log_grows_with_the_state() {
     for (state_mib, start_if_gone, start_if_slow) in [(1, 70, 55), (33, 70, 54), (101, 53, 20), (400, 1, 1)] {
-        let usage = Usage { state_bytes: (state_mib << 20).into(), ..Usage::default() };
-        let starts = [101, 100].map(|now| trimmed_log_start(&usage, Tick(now)));
+        let usage = || Usage { state_bytes: (state_mib << 20).into(), ..Usage::default() };
+        let starts = [101, 100].map(|now| trimmed_log_start(usage(), Tick(now)));
         assert_eq!(starts, [start_if_gone, start_if_slow], "{state_mib} MiB");
     }
 }
@@ -94,7 +95,7 @@ async fn retained_log_makes_way_if_space_is_short() {
     for (free_bytes, start) in [(500, 1), (499, 30)] {
         let disk = DiskSpace { free_bytes, needed_bytes: 500, ..DiskSpace::default() };
         let usage = Usage { state_bytes: (400 << 20).into(), disk: disk.into(), ..Usage::default() };
-        assert_eq!(trimmed_log_start(&usage, Tick(100)), start, "{free_bytes} bytes are free");
+        assert_eq!(trimmed_log_start(usage, Tick(100)), start, "{free_bytes} bytes are free");
     }
 }
 
@@ -111,7 +112,7 @@ async fn older_snapshot_makes_way_for_a_received_one() {
     for (incoming_bytes, kept) in [(100, &[20, 30][..]), (100_000, &[30])] {
         let received = files.receive().unwrap().write(&vec![7; incoming_bytes]);
         assert_eq!(received.is_ok(), kept.len() == 2);
-        snapshotter.trim_log(&mut core, &members, &PeerTable::new(MemberId(1), 10), &wal, &Usage::default(), Tick(0));
+        snapshotter.trim_log(&mut core, &members, &PeerTable::new(MemberId(1), 10), &wal, Tick(0));
         snapshotter.done().await;
         assert_eq!(Vec::from_iter(files.list().unwrap().iter().map(|file| file.index)), kept);
     }
@@ -216,12 +217,12 @@ fn rewrite_is_refused_while_the_last_one_is_stuck() {
     let (wal, _disk) = new_log(16 << 10, 100);
     let Snapshotter { local, mut rewriter, .. } = new_snapshotter(1, 1, 0);
     rewriter.request(oneshot::channel().0);
-    rewriter.start_if_due(&local, &wal, 30, 20, Tick(0));
+    rewriter.start_if_due(&local, &wal, true, 30, 20, Tick(0));
     rewriter.finish(false);
     for (replicated, response) in [(29, Some(false)), (30, None)] {
         let (reply, mut is_complete) = oneshot::channel();
         rewriter.request(reply);
-        rewriter.start_if_due(&local, &wal, 40, replicated, Tick(200));
+        rewriter.start_if_due(&local, &wal, true, 40, replicated, Tick(200));
         assert_eq!(is_complete.try_recv().ok(), response);
     }
 }
@@ -234,7 +235,7 @@ fn rewrite_waits_for_an_overtaken_snapshot() {
     local.running = Some(SnapshotAttempt::default());
     local.on_installed(meta_at(30).position(), 100, &core);
     rewriter.request(oneshot::channel().0);
-    rewriter.start_if_due(&local, &wal, 30, 30, Tick(0));
+    rewriter.start_if_due(&local, &wal, true, 30, 30, Tick(0));
     assert!(!rewriter.advance(&mut local, 30, 30, Tick(0)));
     local.on_success(Taken { position: meta_at(29).position(), size_bytes: 100 }, &core, &wal, Tick(1));
     assert!(rewriter.advance(&mut local, 30, 30, Tick(1)));

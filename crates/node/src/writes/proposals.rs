@@ -45,7 +45,7 @@ pub struct Proposals<A> {
     id: MemberId,
     limits: WriteLimits,
     rules: Rules,
-    pub own: OwnWrites<A>,
+    own: OwnWrites<A>,
     role: Role,
     round_trips: RoundTrips,
     /// The messages for this iteration to send: forwarded batches, or the leader's responses.
@@ -150,6 +150,21 @@ impl<A> Proposals<A> {
                 None
             }
         }
+    }
+
+    /// Waits until group commit stops holding back the waiting writes.
+    pub async fn due(&mut self) {
+        self.own.group_commit.due().await;
+    }
+
+    /// Returns the number of this member's queued and pending writes, and their size.
+    pub fn count_and_bytes(&self) -> (usize, usize) {
+        (self.own.len(), self.own.bytes())
+    }
+
+    /// Returns the size of this member's admitted writes that are not committed yet.
+    pub fn admitted_bytes(&self) -> u64 {
+        self.own.pending.bytes() as u64
     }
 
     /// Rejects all forwarded batches that are queued at this leader.
