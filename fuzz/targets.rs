@@ -25,7 +25,7 @@ use raftkv_wal::testing::fuzzing as wal;
 type Target = (&'static str, fn(&[u8]));
 
 pub const TARGETS: [Target; 11] = [
-    ("admit_step", admit_step),
+    ("validate_step", validate_step),
     ("api_body", api_body),
     ("etcd_request", etcd_request),
     ("http_target", http_target),
@@ -61,8 +61,8 @@ fn transport_frame(bytes: &[u8]) {
 }
 
 /// Sends arbitrary peer messages to a node in a random state.
-fn admit_step(bytes: &[u8]) {
-    node::admit_step(bytes);
+fn validate_step(bytes: &[u8]) {
+    node::validate_step(bytes);
 }
 
 /// Reads snapshot files and the states in them.
@@ -166,13 +166,13 @@ mod tests {
     /// `RAFTKV_RECORD_CORPUS=1 cargo test --test fuzz` also writes the inputs into the corpus.
     #[test]
     fn initial_inputs_pass() {
-        let [admit_step, metas, requests] = node::seeds();
+        let [validate_step, metas, requests] = node::seeds();
         let [wal_frame, wal_recover, files] = wal::seeds();
         let [commands, states] = store::seeds();
         let [frames, headers] = transport::seeds();
         let [http_target, addresses] = http::seeds();
         let seeds = [
-            ("admit_step", admit_step),
+            ("validate_step", validate_step),
             ("api_body", [addresses, commands].concat()),
             ("etcd_request", etcd::seeds()),
             ("http_target", http_target),

@@ -137,7 +137,7 @@ pub enum Request<A> {
     TakeSnapshot { index: u64, reply: oneshot::Sender<()> },
     /// Replaces this member's files with a snapshot and a new segment. The reply is true if all
     /// older files are gone.
-    RewriteFiles { reply: oneshot::Sender<bool> },
+    EraseFiles { reply: oneshot::Sender<bool> },
 }
 
 /// The service's state at one log position, and the metadata that a new cluster needs.

@@ -141,8 +141,8 @@ pub async fn take_snapshot<S: StateMachine>(handle: &Handle<S>, index: u64) -> R
 /// # Errors
 ///
 /// Fails if the node is overloaded or has stopped.
-pub async fn rewrite_files<S: StateMachine>(handle: &Handle<S>) -> Result<bool, Rejection> {
-    handle.ask(|reply| Request::RewriteFiles { reply }).await
+pub async fn erase_files<S: StateMachine>(handle: &Handle<S>) -> Result<bool, Rejection> {
+    handle.ask(|reply| Request::EraseFiles { reply }).await
 }
 
 /// Returns the health report of this member, and of each other member that responds within 2 s. The

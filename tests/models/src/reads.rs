@@ -288,7 +288,7 @@ fn replicate(leader: &mut Member, follower: &mut Member, follower_id: usize) -> 
     let common = leader.log.iter().zip(&follower.log).take_while(|(a, b)| a == b).count();
     let len = leader.log.len().min(common + 1);
     if common < len {
-        // `admit` rejects an append that would overwrite a committed entry.
+        // `validate` rejects an append that would overwrite a committed entry.
         if common < follower.commit {
             return None;
         }

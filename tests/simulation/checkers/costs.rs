@@ -245,7 +245,7 @@ pub fn count_snapshot(world: &mut World, id: u64, generation: u64) {
     let Some(process) = host.process.as_mut().filter(|process| process.generation == generation) else { return };
     process.snapshots_taken += 1;
     let log_bytes = process.log_bytes();
-    let Process { snapshots_taken, snapshots_sent, rewrites, writes, started, .. } = *process;
+    let Process { snapshots_taken, snapshots_sent, erasures, writes, started, .. } = *process;
     let due = writes / settings.snapshot_count + log_bytes / settings.snapshot_log_bytes;
     // A verification copies the state, too. It is due regularly, after a rejected transfer, and after
     // a finding, which may also need a repair.
@@ -253,7 +253,7 @@ pub fn count_snapshot(world: &mut World, id: u64, generation: u64) {
     let regular = (now - started) / settings.verify_interval.as_millis() as u64;
     let checks = if has_findings { 2 * verifications } else { verifications.min(2 * regular + snapshots_sent) };
     // The node slightly overestimates entry sizes. A full disk triggers extra snapshots.
-    if !host.disk_limited && snapshots_taken > 2 * due + checks + backups + rewrites + snapshots_sent + SNAPSHOTS_EXTRA
+    if !host.disk_limited && snapshots_taken > 2 * due + checks + backups + erasures + snapshots_sent + SNAPSHOTS_EXTRA
     {
         world.oracle.fail(format!(
             "host {id} takes snapshot {snapshots_taken} since its start, after {writes} writes, {log_bytes} bytes of \

@@ -178,16 +178,16 @@ pub fn needed_files(disk: &MemoryDisk) -> Vec<PathBuf> {
     list("/data/wal", ".wal").chain(list("/data/snap", ".snap").max()).chain([IDENTITY.into()]).collect()
 }
 
-/// Panics if a rewrite has left the entry at `index` in the log, or one of the snapshots before it.
-pub fn assert_rewritten(before: &MemoryDisk, disk: &MemoryDisk, index: u64) {
+/// Panics if an erasure has left the entry at `index` in the log, or one of the snapshots before it.
+pub fn assert_erased(before: &MemoryDisk, disk: &MemoryDisk, index: u64) {
     disk.heal();
     let snapshots = Snapshots::open_read_only(Arc::new(disk.clone()), "/data".as_ref());
     for snapshot in snapshots.list().expect("the disk works") {
         let is_old = snapshot.index < index && before.content(&snapshots.path(snapshot)).is_some();
-        assert!(!is_old, "snapshot {snapshot:?} outlives a rewrite at entry {index}");
+        assert!(!is_old, "snapshot {snapshot:?} outlives an erasure at entry {index}");
     }
     let (log, corruption) = Recovered::read(Arc::new(disk.clone()), "/data/wal".as_ref()).expect("the disk works");
-    assert!(corruption.is_some() || log.entries.term(index).is_none(), "entry {index} outlives a rewrite");
+    assert!(corruption.is_some() || log.entries.term(index).is_none(), "entry {index} outlives an erasure");
 }
 
 fn is_segment(file: &Path) -> bool {

@@ -57,7 +57,7 @@ pub enum Fault {
     /// Gives a member another address.
     Move,
     /// Erases the old files of one member or all, often just before a power cut or on a nearly full disk.
-    Rewrite,
+    Erase,
 }
 
 const ALL: [Fault; 25] = [
@@ -85,7 +85,7 @@ const ALL: [Fault; 25] = [
     Fault::Remove,
     Fault::Replace,
     Fault::Move,
-    Fault::Rewrite,
+    Fault::Erase,
 ];
 
 /// Delay before a failed snapshot is retried.
@@ -357,9 +357,9 @@ fn inject(world: &mut World, parameters: &Parameters, fault: Fault) {
         Fault::Remove => remove(world, id),
         Fault::Replace => replace_dead_machine(world, id, duration),
         Fault::Move => relocate(world, id),
-        Fault::Rewrite => {
+        Fault::Erase => {
             let all = world.rng.bool();
-            hosts.into_iter().filter(|host| all || *host == id).for_each(|host| rewrite(world, host));
+            hosts.into_iter().filter(|host| all || *host == id).for_each(|host| erase(world, host));
             let fault = pick(&mut world.rng, &[Fault::PowerCut, Fault::FullDisk]);
             if fault == Fault::PowerCut && parameters.faults.contains(&fault) {
                 let delay = world.rng.u64(0..400);
@@ -373,17 +373,17 @@ fn inject(world: &mut World, parameters: &Parameters, fault: Fault) {
     }
 }
 
-/// Asks a member to rewrite its files. If it reports success, none of the old files may be left.
-fn rewrite(world: &mut World, id: u64) {
+/// Asks a member to erase its files. If it reports success, none of the old files may be left.
+fn erase(world: &mut World, id: u64) {
     let host = world.host(id);
     let Some(process) = &mut host.process else { return };
-    process.rewrites += 1;
+    process.erasures += 1;
     let (handle, service, disk) = (process.handle.clone(), process.service.clone(), host.disk.clone());
     let before = disk.fork();
     tokio::spawn(async move {
         let Ok(status) = service.status().await else { return };
-        if raftkv_log::internal::rewrite_files(&handle).await == Ok(true) {
-            corruption::assert_rewritten(&before, &disk.fork(), status.applied);
+        if raftkv_log::internal::erase_files(&handle).await == Ok(true) {
+            corruption::assert_erased(&before, &disk.fork(), status.applied);
         }
     });
 }

@@ -365,11 +365,11 @@ impl World {
             let mut world = lock(&world);
             world.host(id).joining = false;
             let host = &world.hosts[&id];
-            let admits = |view: &ClusterView| {
+            let lists_host = |view: &ClusterView| {
                 let is_listed = view.member_at(&host.urls).is_some_and(|member| member.id == MemberId(id));
                 is_listed && view.cluster_id.is_some() && view.command_format <= host.command_format()
             };
-            match response.ok().filter(admits) {
+            match response.ok().filter(lists_host) {
                 Some(view) => world.create_joiner(id, view),
                 None if world.removed.contains(&id) => world.host(id).state = State::Removed,
                 None => world.after(JOIN_RETRY_MILLIS, move |world| world.start(id)),

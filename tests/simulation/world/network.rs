@@ -859,7 +859,7 @@ impl World {
         let (directory_id, boot) = (calling.process.directory_id, calling.process.boot);
         let is_known = responding.peer_table.accepted.get(&caller.member) == Some(&Handshake { directory_id, boot });
         if is_known || !self.is_supervised {
-            return self.admit(caller, peer);
+            return self.accept_peer(caller, peer);
         }
         // A new process is a copy if another one with its directory responds at its address.
         let PeerTable { peers, logged, .. } = &responding.peer_table;
@@ -870,13 +870,13 @@ impl World {
             let discover = |url| startup::discover(world.clone(), peer.host, url);
             match find_duplicate(&urls, directory_id, boot, discover).await {
                 Some(_) => lock(&world).on_rejected(caller, peer, PeerRejection::Superseded),
-                None => lock(&world).admit(caller, peer),
+                None => lock(&world).accept_peer(caller, peer),
             }
         });
     }
 
     /// Opens the stream if the peer accepts the caller, and the caller then accepts the peer.
-    fn admit(&mut self, caller: ProcessId, peer: ProcessId) {
+    fn accept_peer(&mut self, caller: ProcessId, peer: ProcessId) {
         self.check_peer(peer, caller, move |world, rejection| {
             let delay = world.delay();
             if !world.net.reaches(peer.host, caller.host) {

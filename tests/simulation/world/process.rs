@@ -94,8 +94,8 @@ pub struct Process {
     pub snapshots_sent: u64,
     /// The snapshots that it has received and installed.
     pub snapshots_installed: u64,
-    /// The operator's requests to rewrite the files. Each may need a snapshot.
-    pub rewrites: u64,
+    /// The operator's requests to erase the files. Each may need a snapshot.
+    pub erasures: u64,
     /// The process was frozen at least once.
     pub was_frozen: bool,
     /// The log has begun a write, and has not reported its result.
@@ -307,7 +307,7 @@ impl World {
             snapshots_taken: 0,
             snapshots_sent: 0,
             snapshots_installed: 0,
-            rewrites: 0,
+            erasures: 0,
             was_frozen: false,
             is_writing: false,
             tasks: Vec::new(),

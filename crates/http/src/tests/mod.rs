@@ -274,7 +274,7 @@ impl Node {
             (Request::HealthReports { reply }, _) => channel::respond(reply, [(MemberId(1), health_report())].into()),
             (Request::Status { reply }, _) => channel::respond(reply, status(self.index)),
             (Request::TakeSnapshot { reply, .. }, _) => channel::respond(reply, ()),
-            (Request::RewriteFiles { reply }, _) => channel::respond(reply, true),
+            (Request::EraseFiles { reply }, _) => channel::respond(reply, true),
             (Request::Copy { reply }, _) => {
                 let (snapshot_reply, data) = oneshot::channel();
                 self.commits.publish(vec![Commit::Snapshot { reply: snapshot_reply }]).unwrap();

@@ -401,7 +401,7 @@ impl Core {
         }
     }
 
-    /// Steps raft with a message that `admit` has accepted.
+    /// Steps raft with a message that `validate` has accepted.
     pub fn step(&mut self, message: Message) {
         let from = MemberId(message.from);
         let kind = message.get_msg_type();

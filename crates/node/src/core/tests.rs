@@ -17,7 +17,7 @@ use raftkv_wal::Append;
 
 use super::*;
 use crate::fixtures::{new_core, settle};
-use crate::network::admit::admit;
+use crate::network::validate::validate;
 use crate::timer::Tick;
 
 /// Returns the synthetic snapshot that every initial member starts from.
@@ -162,7 +162,7 @@ impl Cluster {
     fn deliver(&mut self, message: Message) {
         let id = message.to;
         let core = &mut self.node(id).core;
-        if admit(&message, core) == Ok(()) {
+        if validate(&message, core) == Ok(()) {
             core.step(message);
         }
         self.handle_ready(id);
@@ -344,7 +344,7 @@ fn restored_entries_are_durable_with_last_write() {
         message.set_msg_type(MessageType::MsgAppend);
         let entry = |(index, term): (u64, &u64)| Entry { index, term: *term, data: vec![1].into(), ..Entry::default() };
         message.entries = (2..).zip(entry_terms).map(entry).collect();
-        assert_eq!(admit(&message, &core), Ok(()));
+        assert_eq!(validate(&message, &core), Ok(()));
         core.step(message);
         core.handle_ready().disk_writes.pop().unwrap().number
     };
@@ -372,7 +372,7 @@ fn follower_responds_to_candidates_after_lease_end() {
         let term = if kind == MessageType::MsgHeartbeat { 2 } else { 3 };
         let mut message = Message { from, to: 1, term, index: 1, log_term: 1, ..Message::default() };
         message.set_msg_type(kind);
-        assert_eq!(admit(&message, &core), Ok(()));
+        assert_eq!(validate(&message, &core), Ok(()));
         core.step(message);
         if end_lease {
             core.end_lease();
@@ -404,7 +404,7 @@ fn only_voter_campaigns_after_log_is_durable() {
     assert!(core.is_leader());
     let mut message = Message { from: 2, to: 1, term: 9, index: 1, log_term: 1, ..Message::default() };
     message.set_msg_type(MessageType::MsgAppend);
-    assert_eq!(admit(&message, &core), Ok(()));
+    assert_eq!(validate(&message, &core), Ok(()));
     core.step(message);
     core.campaign();
     (0..40).for_each(|_| core.tick());
@@ -424,7 +424,7 @@ fn follower_restoring_snapshot_does_not_campaign() {
     message.set_msg_type(MessageType::MsgSnapshot);
     let snapshot = SnapshotMetadata { index: 7, term: 2, ..bootstrap(&[1, 2, 3], &[]) };
     message.mut_snapshot().set_metadata(snapshot);
-    assert_eq!(admit(&message, &core), Ok(()));
+    assert_eq!(validate(&message, &core), Ok(()));
     core.step(message);
     assert!(core.is_restoring());
     let write = core.handle_ready().disk_writes.pop().unwrap();

@@ -24,8 +24,8 @@ use crate::core::raft_rs;
 use crate::formats::call::{Call, to_json};
 use crate::formats::forward::Forward;
 use crate::integrity::Loss;
-use crate::network::admit::{AdmitError, admit};
 use crate::network::handshakes::Handshakes;
+use crate::network::validate::{ValidationError, validate};
 use crate::snapshots::Received;
 use crate::writes::queue::ForwardedBatch;
 use crate::{Node, Stopped};
@@ -196,7 +196,7 @@ impl<A: Send + 'static> Node<A> {
 
     fn on_packet(&mut self, packet: Packet) -> Result<(), Stopped> {
         let from = MemberId(packet.message.from);
-        if !self.members.may_be_of_older_cluster(from) && !self.integrity.admit(&packet, &self.core, self.now) {
+        if !self.members.may_be_of_older_cluster(from) && !self.integrity.check_packet(&packet, &self.core, self.now) {
             self.count_rejected("diverged");
             return Ok(());
         }
@@ -227,7 +227,7 @@ impl<A: Send + 'static> Node<A> {
             self.count_rejected("data lost");
             return Ok(());
         }
-        if let Err(rejection) = admit(&message, &self.core) {
+        if let Err(rejection) = validate(&message, &self.core) {
             return self.on_rejected(&message, rejection);
         }
 
@@ -289,20 +289,20 @@ impl<A: Send + 'static> Node<A> {
         }
     }
 
-    fn on_rejected(&mut self, message: &Message, rejection: AdmitError) -> Result<(), Stopped> {
+    fn on_rejected(&mut self, message: &Message, rejection: ValidationError) -> Result<(), Stopped> {
         let from = MemberId(message.from);
         match rejection {
-            AdmitError::Invalid(reason) => {
+            ValidationError::Invalid(reason) => {
                 debug!(from = message.from, kind = ?message.get_msg_type(), reason, "message rejected");
                 self.count_rejected(reason);
                 Ok(())
             }
             // This data directory is new and never held the entries, so the member must have
             // acknowledged them with another directory.
-            AdmitError::DataLost { last, .. } if self.members.vote_guard.is_fresh() && last == BOOTSTRAP.index => {
+            ValidationError::DataLost { last, .. } if self.members.vote_guard.is_fresh() && last == BOOTSTRAP.index => {
                 Err(Stopped::OtherDirectory { peer: from, is_new: true })
             }
-            AdmitError::DataLost { commit, last } => {
+            ValidationError::DataLost { commit, last } => {
                 self.integrity.on_loss(Loss { leader: from, commit, last, since: self.now });
                 Ok(())
             }
@@ -346,7 +346,7 @@ impl<A: Send + 'static> Node<A> {
             self.count_rejected("diverged");
             return Ok(());
         }
-        match admit(&message, &self.core) {
+        match validate(&message, &self.core) {
             Ok(()) => {
                 self.snapshotter.install(message, received, &mut self.core);
                 Ok(())

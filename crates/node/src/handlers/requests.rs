@@ -40,7 +40,7 @@ impl<A: Send + 'static> Node<A> {
             Request::HealthReports { reply } => self.find_health_reports(reply),
             Request::Verify { reply } => self.integrity.verify_all(reply, self.now),
             Request::TakeSnapshot { index, reply } => self.snapshotter.request(index, reply),
-            Request::RewriteFiles { reply } => self.snapshotter.request_rewrite(reply),
+            Request::EraseFiles { reply } => self.snapshotter.request_erasure(reply),
             Request::Copy { reply } => channel::respond(reply, self.service.copy_state(&self.core, &self.members)),
         }
     }

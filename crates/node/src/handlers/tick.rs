@@ -26,7 +26,7 @@ impl<A: Send + 'static> Node<A> {
         self.expire_requests();
         self.trim_log();
         let published = self.service.commits.published();
-        self.snapshotter.advance_rewrite(
+        self.snapshotter.advance_erasure(
             &mut self.core,
             &self.members,
             &self.network.table,

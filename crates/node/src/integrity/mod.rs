@@ -187,7 +187,7 @@ impl Integrity {
     }
 
     /// Compares the hashes in a packet. Returns whether raft may see its message.
-    pub fn admit(&mut self, packet: &Packet, core: &Core, now: Tick) -> bool {
+    pub fn check_packet(&mut self, packet: &Packet, core: &Core, now: Tick) -> bool {
         let Packet { header, message } = packet;
         let from = MemberId(message.from);
         self.comparisons.compare(from, header, core, now);

@@ -1,9 +1,9 @@
 //! The node's side of the transport.
 //!
-//! `admit` validates incoming raft messages, and `handshakes` decides which peers may connect.
+//! `validate` checks incoming raft messages, and `handshakes` decides which peers may connect.
 
-pub mod admit;
 pub mod handshakes;
+pub mod validate;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

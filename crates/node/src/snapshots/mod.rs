@@ -8,18 +8,18 @@
 //! |---|---|
 //! | `taking` | takes this member's own snapshots, and compacts the WAL |
 //! | `repair` | replaces corrupt files with a new snapshot |
-//! | `rewrite` | replaces all files on request, to erase deleted data |
+//! | `erasure` | replaces all files on request, so that they hold no deleted data |
 //! | `sending` | retries the leader's transfers |
 //! | `receiving` | installs a snapshot from the leader, or deletes it |
 //! | `tasks`, `meta` | the background tasks and the metadata that these jobs share |
 //!
 //! This file has the steps that involve several of these parts.
 
+mod erasure;
 pub(crate) mod meta;
 mod receiving;
 mod repair;
 pub mod retention;
-mod rewrite;
 mod sending;
 mod taking;
 mod tasks;
@@ -44,11 +44,11 @@ use tokio::sync::oneshot;
 use tokio::task::JoinError;
 use tracing::{info, warn};
 
+use self::erasure::Eraser;
 use self::meta::copy_state;
 pub use self::meta::metadata;
 use self::receiving::SnapshotReceiver;
 use self::retention::{SnapshotPolicy, is_short_of_space, retained_bytes, retained_bytes_max};
-use self::rewrite::Rewriter;
 use self::sending::SnapshotSender;
 use self::taking::LocalSnapshots;
 pub use self::taking::StartupSnapshot;
@@ -72,7 +72,7 @@ pub struct Snapshotter {
     local: LocalSnapshots,
     sender: SnapshotSender,
     receiver: SnapshotReceiver,
-    rewriter: Rewriter,
+    eraser: Eraser,
     tasks: SnapshotTasks,
     /// The size of the state and the free disk space.
     usage: Arc<Usage>,
@@ -94,7 +94,7 @@ impl Snapshotter {
             local: LocalSnapshots::new(id, origin, is_temporary),
             sender: SnapshotSender::new(tick),
             receiver: SnapshotReceiver::default(),
-            rewriter: Rewriter::default(),
+            eraser: Eraser::default(),
             tasks: SnapshotTasks::new(files),
             usage,
             requests: Vec::new(),
@@ -111,7 +111,7 @@ impl Snapshotter {
         self.tasks.next().await
     }
 
-    /// Requests a snapshot that includes the published entry at `index`. Unlike a rewrite, this
+    /// Requests a snapshot that includes the published entry at `index`. Unlike an erasure, this
     /// follows the normal retention policy.
     pub fn request(&mut self, index: u64, reply: oneshot::Sender<()>) {
         self.local.request(index);
@@ -119,9 +119,9 @@ impl Snapshotter {
         self.requests.push((index, reply));
     }
 
-    /// Requests a rewrite of this member's files. `reply` gets whether all older files are gone.
-    pub fn request_rewrite(&mut self, reply: oneshot::Sender<bool>) {
-        self.rewriter.request(reply);
+    /// Requests an erasure of this member's files. `reply` gets whether all older files are gone.
+    pub fn request_erasure(&mut self, reply: oneshot::Sender<bool>) {
+        self.eraser.request(reply);
     }
 
     /// Counts a published entry toward the next snapshot.
@@ -190,9 +190,9 @@ impl Snapshotter {
                     warn!(%error, "cannot remove unused snapshots; retrying after the next snapshot");
                 }
             }
-            Finished::Rewritten(deleted) => {
+            Finished::Erased(deleted) => {
                 let deleted = deleted.inspect_err(|error| warn!(%error, "cannot delete the old snapshots"));
-                self.rewriter.finish(deleted.unwrap_or(false));
+                self.eraser.finish(deleted.unwrap_or(false));
             }
             Finished::Purged(Ok(())) => {}
             Finished::Purged(Err(error)) => {
@@ -331,9 +331,9 @@ impl Snapshotter {
         self.local.release_segments(core, wal);
     }
 
-    /// Takes the next steps of a rewrite. The rewrite keeps the entries that a reachable follower
+    /// Takes the next steps of an erasure. The erasure keeps the entries that a reachable follower
     /// needs.
-    pub fn advance_rewrite(
+    pub fn advance_erasure(
         &mut self,
         core: &mut Core,
         members: &Members,
@@ -349,8 +349,8 @@ impl Snapshotter {
         let replicated = published.min(needed_after);
         let disk = *self.usage.disk.lock();
         let has_space = disk.free_bytes >= disk.needed_bytes;
-        self.rewriter.start_if_due(&self.local, wal, has_space, core.last_index(), replicated, now);
-        let may_delete = self.rewriter.advance(&mut self.local, published, replicated, now);
+        self.eraser.start_if_due(&self.local, wal, has_space, core.last_index(), replicated, now);
+        let may_delete = self.eraser.advance(&mut self.local, published, replicated, now);
         if may_delete {
             // Drop the old entries from memory too. A new member could otherwise still receive the
             // deleted data from there.
@@ -358,7 +358,7 @@ impl Snapshotter {
             core.trim(needed_after, 0);
             let base = self.local.newest.min(core.log_start());
             self.local.compact(base, wal);
-            self.rewriter.delete(base.index, &self.local, wal, &mut self.tasks);
+            self.eraser.delete(base.index, &self.local, wal, &mut self.tasks);
         }
     }
 

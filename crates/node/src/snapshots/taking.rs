@@ -75,7 +75,7 @@ enum Reason {
     FullDisk,
     /// The log has grown enough, as [`LogRetention`] decides.
     LogGrowth,
-    /// An operator has asked for a snapshot, or for a rewrite of the files.
+    /// An operator has asked for a snapshot, or for an erasure of the files.
     Requested,
     /// The last attempt failed.
     Retry,

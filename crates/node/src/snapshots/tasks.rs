@@ -36,9 +36,9 @@ pub enum Finished {
     Purged(Result<(), wal::Error>),
     /// Snapshots that never came into use were deleted, such as one that raft ignored.
     Removed(Result<(), wal::Error>),
-    /// A rewrite has deleted the older snapshots. The flag is true if no old WAL file remains and
+    /// An erasure has deleted the older snapshots. The flag is true if no old WAL file remains and
     /// no incoming transfer was in progress.
-    Rewritten(Result<bool, wal::Error>),
+    Erased(Result<bool, wal::Error>),
 }
 
 /// A durable snapshot file with this member's own state.
@@ -145,11 +145,11 @@ impl SnapshotTasks {
 
     /// Deletes the snapshots before `index`, and waits for the WAL to report whether any of its old
     /// files remain.
-    pub fn finish_rewrite(&mut self, index: u64, has_retired_files: oneshot::Receiver<bool>) {
+    pub fn finish_erasure(&mut self, index: u64, has_retired_files: oneshot::Receiver<bool>) {
         let files = self.files.clone();
         self.running.spawn(async move {
             let purge = move || {
-                // A stalled incoming transfer may hold an old state, which makes the rewrite
+                // A stalled incoming transfer may hold an old state, which makes the erasure
                 // incomplete. Check for transfers before the purge: if a transfer ends before this
                 // check, the purge deletes its snapshot.
                 let has_incoming = files.has_incoming()?;
@@ -157,7 +157,7 @@ impl SnapshotTasks {
             };
             let purged = blocking::run(purge).await;
             let is_wal_new = has_retired_files.await == Ok(false);
-            Finished::Rewritten(purged.map(|has_incoming| is_wal_new && !has_incoming))
+            Finished::Erased(purged.map(|has_incoming| is_wal_new && !has_incoming))
         });
     }
 

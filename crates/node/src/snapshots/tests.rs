@@ -213,36 +213,36 @@ async fn request_waits_only_for_a_running_snapshot() {
 
 /// A follower that never catches up must not make each attempt add a segment.
 #[test]
-fn rewrite_is_refused_while_the_last_one_is_stuck() {
+fn erasure_is_refused_while_the_last_one_is_stuck() {
     let (wal, _disk) = new_log(16 << 10, 100);
-    let Snapshotter { local, mut rewriter, .. } = new_snapshotter(1, 1, 0);
-    rewriter.request(oneshot::channel().0);
-    rewriter.start_if_due(&local, &wal, true, 30, 20, Tick(0));
-    rewriter.finish(false);
+    let Snapshotter { local, mut eraser, .. } = new_snapshotter(1, 1, 0);
+    eraser.request(oneshot::channel().0);
+    eraser.start_if_due(&local, &wal, true, 30, 20, Tick(0));
+    eraser.finish(false);
     for (replicated, response) in [(29, Some(false)), (30, None)] {
         let (reply, mut is_complete) = oneshot::channel();
-        rewriter.request(reply);
-        rewriter.start_if_due(&local, &wal, true, 40, replicated, Tick(200));
+        eraser.request(reply);
+        eraser.start_if_due(&local, &wal, true, 40, replicated, Tick(200));
         assert_eq!(is_complete.try_recv().ok(), response);
     }
 }
 
 /// The member's own snapshot contains an old state, and its file would appear after the deletion.
 #[test]
-fn rewrite_waits_for_an_overtaken_snapshot() {
+fn erasure_waits_for_an_overtaken_snapshot() {
     let ((wal, _disk), core) = (new_log(16 << 10, 100), new_core(&[1], &[]));
-    let Snapshotter { mut local, mut rewriter, .. } = new_snapshotter(1, 1, 0);
+    let Snapshotter { mut local, mut eraser, .. } = new_snapshotter(1, 1, 0);
     local.running = Some(SnapshotAttempt::default());
     local.on_installed(meta_at(30).position(), 100, &core);
-    rewriter.request(oneshot::channel().0);
-    rewriter.start_if_due(&local, &wal, true, 30, 30, Tick(0));
-    assert!(!rewriter.advance(&mut local, 30, 30, Tick(0)));
+    eraser.request(oneshot::channel().0);
+    eraser.start_if_due(&local, &wal, true, 30, 30, Tick(0));
+    assert!(!eraser.advance(&mut local, 30, 30, Tick(0)));
     local.on_success(Taken { position: meta_at(29).position(), size_bytes: 100 }, &core, &wal, Tick(1));
-    assert!(rewriter.advance(&mut local, 30, 30, Tick(1)));
+    assert!(eraser.advance(&mut local, 30, 30, Tick(1)));
 }
 
 #[tokio::test]
-async fn rewrite_keeps_entries_for_a_reachable_follower() {
+async fn erasure_keeps_entries_for_a_reachable_follower() {
     let members = Members::new(MemberId(1), &meta_at(1), BTreeMap::new(), false);
     let mut table = PeerTable::new(MemberId(1), 10);
     table.note_message(MemberId(3), Tick(0));
@@ -250,9 +250,9 @@ async fn rewrite_keeps_entries_for_a_reachable_follower() {
     for (first_tick, log_start) in [(0, 1), (101, 72)] {
         let ((wal, _disk), mut core) = (new_log(16 << 10, 100), leader());
         let mut snapshotter = new_snapshotter(1, 72, 0);
-        snapshotter.rewriter.request(oneshot::channel().0);
+        snapshotter.eraser.request(oneshot::channel().0);
         for now in first_tick..=first_tick + 100 {
-            snapshotter.advance_rewrite(&mut core, &members, &table, &wal, 72, Tick(now));
+            snapshotter.advance_erasure(&mut core, &members, &table, &wal, 72, Tick(now));
         }
         assert_eq!((core.log_start().index, snapshotter.tasks.count()), (log_start, 1));
     }
@@ -260,16 +260,14 @@ async fn rewrite_keeps_entries_for_a_reachable_follower() {
 
 /// A deposed leader began to send its state before the deletion.
 #[tokio::test]
-async fn rewrite_is_incomplete_during_a_transfer() {
+async fn erasure_is_incomplete_during_a_transfer() {
     let Snapshotter { mut tasks, .. } = new_snapshotter(1, 30, 0);
     let mut transfer = Some(tasks.files.receive().unwrap());
     for expected in [false, true] {
         let (wal, has_retired_files) = oneshot::channel();
         wal.send(false).unwrap();
-        tasks.finish_rewrite(30, has_retired_files);
-        assert!(
-            matches!(tasks.next().await, Some(Ok(Finished::Rewritten(Ok(is_complete)))) if is_complete == expected)
-        );
+        tasks.finish_erasure(30, has_retired_files);
+        assert!(matches!(tasks.next().await, Some(Ok(Finished::Erased(Ok(is_complete)))) if is_complete == expected));
         drop(transfer.take());
     }
 }

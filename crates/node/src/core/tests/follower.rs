@@ -98,7 +98,7 @@ impl Follower {
     }
 
     fn step(&mut self, message: Message) {
-        assert_eq!(admit(&message, &self.node.core), Ok(()), "{message:?}");
+        assert_eq!(validate(&message, &self.node.core), Ok(()), "{message:?}");
         self.node.core.step(message);
     }
 

@@ -1,7 +1,7 @@
 //! Fuzz targets for the node's core. No released binary contains them.
 //!
 //! Peers send any message at any time, the disk is slow, and the power fails. Raft must survive
-//! every message that `admit` accepts, and committed entries must not change.
+//! every message that `validate` accepts, and committed entries must not change.
 
 mod choices;
 
@@ -24,14 +24,14 @@ use crate::formats::forward::{Admission, Forward};
 use crate::formats::logged_change::LoggedChange;
 use crate::formats::notice::Notice;
 use crate::membership::members::Members;
-use crate::network::admit::{AdmitError, admit};
+use crate::network::validate::{ValidationError, validate};
 use crate::reconfiguration::decision::Decision;
 use crate::snapshots::meta::{configuration, metadata};
 
 const ID: u64 = 1;
 
 /// Drives a core with events and messages generated from `bytes`.
-pub fn admit_step(bytes: &[u8]) {
+pub fn validate_step(bytes: &[u8]) {
     // An error means that the input is exhausted.
     run(&mut Unstructured::new(bytes)).ok();
 }
@@ -212,7 +212,7 @@ impl TestNode {
         if is_snapshot && self.received.is_some() {
             return;
         }
-        match admit(&message, &self.core) {
+        match validate(&message, &self.core) {
             Ok(()) if is_snapshot => {
                 // The node has checked that the snapshot file has the same membership as the
                 // message.
@@ -228,8 +228,8 @@ impl TestNode {
                     auto_leave: members.auto_leave,
                     ..self.disk.snapshot.clone()
                 };
-                assert_eq!(&configuration(&meta), members, "an admitted snapshot has no joint configuration");
-                assert_eq!(meta.check(), Ok(()), "an admitted snapshot is valid");
+                assert_eq!(&configuration(&meta), members, "a validated snapshot has no joint configuration");
+                assert_eq!(meta.check(), Ok(()), "a validated snapshot has valid metadata");
                 self.received = Some(meta);
                 self.core.step(message);
             }
@@ -239,8 +239,8 @@ impl TestNode {
                 }
                 self.core.step(message);
             }
-            Err(AdmitError::Invalid(_)) => {}
-            Err(AdmitError::DataLost { .. }) => self.has_stopped = true,
+            Err(ValidationError::Invalid(_)) => {}
+            Err(ValidationError::DataLost { .. }) => self.has_stopped = true,
         }
     }
 
@@ -467,7 +467,8 @@ pub fn foreign_change(bytes: &[u8]) {
 
 /// Returns valid inputs for the seed corpus.
 ///
-/// They are for [`admit_step`], [`start_from_meta`], and both [`forward`] and [`foreign_change`].
+/// They are for [`validate_step`], [`start_from_meta`], and both [`forward`] and
+/// [`foreign_change`].
 pub fn seeds() -> [Vec<Vec<u8>>; 3] {
     let node = TestNode::new(3, 1);
     // Three voters, and this node campaigns.

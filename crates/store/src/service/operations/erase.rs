@@ -14,8 +14,8 @@ use crate::state::{KEPT_MILLIS, Requirement, State};
 const WAIT_MAX: Duration = Duration::from_millis(2 * KEPT_MILLIS);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The pause before a second rewrite. The member measures its free space once per second.
-const REWRITE_RETRY_DELAY: Duration = Duration::from_secs(2);
+/// The pause before a second attempt. The member measures its free space once per second.
+const ERASE_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 const STATE_REMAINS: &str =
     "it still has older stored results, or changes that wait for the backup archive; check `raftkv status`, and retry";
@@ -41,11 +41,11 @@ impl Session<'_> {
         if !self.wait_for_older_copies().await?.value {
             remaining.push(STATE_REMAINS.to_owned());
         }
-        // On a nearly full disk, the first rewrite may lack space for the new segment. It still
-        // frees space, so a second rewrite can succeed.
-        if !self.rewrite_files().await?.value {
-            sleep(REWRITE_RETRY_DELAY).await;
-            if !self.rewrite_files().await?.value {
+        // On a nearly full disk, the first attempt may lack space for the new segment. It still
+        // frees space, so a second attempt can succeed.
+        if !self.erase_files().await?.value {
+            sleep(ERASE_RETRY_DELAY).await;
+            if !self.erase_files().await?.value {
                 remaining.push(match internal::missing_disk_bytes(&self.service.log).div_ceil(1 << 20) {
                     0 => FILES_REMAIN.to_owned(),
                     missing => format!("its disk lacks {missing} MiB for the new files; free that space, and retry"),
@@ -58,8 +58,8 @@ impl Session<'_> {
     }
 
     /// Replaces this member's files as far as it can. Returns whether all older files are gone.
-    async fn rewrite_files(&self) -> Result<bool> {
-        self.now(internal::rewrite_files(&self.service.log).await.map_err(Error::NotApplied)).split()
+    async fn erase_files(&self) -> Result<bool> {
+        self.now(internal::erase_files(&self.service.log).await.map_err(Error::NotApplied)).split()
     }
 
     /// Catches up, and then waits until the stored results and the journal records that exist now

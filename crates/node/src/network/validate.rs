@@ -1,7 +1,7 @@
 //! Validates each peer message before raft sees it.
 //!
 //! Raft trusts its input. An invalid message can make it panic, or corrupt its state silently.
-//! [`admit`] itself never panics.
+//! [`validate`] itself never panics.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +22,7 @@ const CONTEXT_BYTES_MAX: usize = 64;
 
 /// Why a message is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AdmitError {
+pub enum ValidationError {
     /// The message is malformed or impossible. The text is a label for logs and metrics.
     Invalid(&'static str),
     /// The leader's commit index is beyond this node's log. This node acknowledged these entries,
@@ -31,13 +31,13 @@ pub enum AdmitError {
 }
 
 /// Decides whether raft may process `message`.
-pub fn admit(message: &Message, core: &Core) -> Result<(), AdmitError> {
+pub fn validate(message: &Message, core: &Core) -> Result<(), ValidationError> {
     check_common_fields(message, core)?;
     check_by_type(message, core)
 }
 
 /// Checks the rules that apply to all message types.
-fn check_common_fields(message: &Message, core: &Core) -> Result<(), AdmitError> {
+fn check_common_fields(message: &Message, core: &Core) -> Result<(), ValidationError> {
     let status = core.status();
     let kind = message.get_msg_type();
     if MemberId(message.to) != status.id {
@@ -73,7 +73,7 @@ fn check_common_fields(message: &Message, core: &Core) -> Result<(), AdmitError>
     Ok(())
 }
 
-fn check_by_type(message: &Message, core: &Core) -> Result<(), AdmitError> {
+fn check_by_type(message: &Message, core: &Core) -> Result<(), ValidationError> {
     let status = core.status();
     let from = MemberId(message.from);
     match message.get_msg_type() {
@@ -93,7 +93,7 @@ fn check_by_type(message: &Message, core: &Core) -> Result<(), AdmitError> {
             }
             // A heartbeat's commit index never exceeds what this follower has acknowledged.
             if message.term >= status.term && message.commit > status.last {
-                return Err(AdmitError::DataLost { commit: message.commit, last: status.last });
+                return Err(ValidationError::DataLost { commit: message.commit, last: status.last });
             }
             Ok(())
         }
@@ -135,8 +135,8 @@ fn check_by_type(message: &Message, core: &Core) -> Result<(), AdmitError> {
     }
 }
 
-fn reject(reason: &'static str) -> Result<(), AdmitError> {
-    Err(AdmitError::Invalid(reason))
+fn reject(reason: &'static str) -> Result<(), ValidationError> {
+    Err(ValidationError::Invalid(reason))
 }
 
 fn is_response(kind: MessageType) -> bool {
@@ -150,7 +150,7 @@ fn is_response(kind: MessageType) -> bool {
 }
 
 /// Checks that a snapshot includes this node and is consistent with the committed entries.
-fn check_snapshot(message: &Message, core: &Core) -> Result<(), AdmitError> {
+fn check_snapshot(message: &Message, core: &Core) -> Result<(), ValidationError> {
     let status = core.status();
     let metadata = message.get_snapshot().get_metadata();
     let members = metadata.get_conf_state();
@@ -188,7 +188,7 @@ fn check_snapshot(message: &Message, core: &Core) -> Result<(), AdmitError> {
 }
 
 /// Checks that entries are contiguous, terms never decrease, and no committed entry is overwritten.
-fn check_append(message: &Message, core: &Core) -> Result<(), AdmitError> {
+fn check_append(message: &Message, core: &Core) -> Result<(), ValidationError> {
     let status = core.status();
     if message.term == status.term && core.is_leader() {
         return reject("two leaders");
@@ -234,7 +234,7 @@ fn conflicts_with_committed(position: LogPosition, core: &Core) -> bool {
     index <= core.commit_index() && core.term_at(index).is_some_and(|own_term| own_term != term)
 }
 
-fn check_entry(entry: &Entry) -> Result<(), AdmitError> {
+fn check_entry(entry: &Entry) -> Result<(), ValidationError> {
     // Only an entry with client writes has a context. The context describes the writes.
     let has_no_writes = entry.context.is_empty() && entry.data.len() <= COMMAND_BYTES_MAX;
     if !has_no_writes && Payload::read(entry.context.clone(), entry.data.clone()).is_none() {
@@ -276,8 +276,8 @@ mod tests {
     }
 
     fn rejection(message: Message) -> &'static str {
-        match admit(&message, &core()) {
-            Err(AdmitError::Invalid(reason)) => reason,
+        match validate(&message, &core()) {
+            Err(ValidationError::Invalid(reason)) => reason,
             other => panic!("{other:?}"),
         }
     }
@@ -320,10 +320,10 @@ mod tests {
         settle(&mut core, &[2]);
         let term = core.status().term;
         let last = core.status().last;
-        let rejected = Err(AdmitError::Invalid("response index"));
+        let rejected = Err(ValidationError::Invalid("response index"));
         for (index, reject_hint, expected) in [(last, last, Ok(())), (last + 1, 0, rejected), (0, last + 1, rejected)] {
             let response = Message { term, index, reject_hint, ..message(MessageType::MsgAppendResponse) };
-            assert_eq!(admit(&response, &core), expected);
+            assert_eq!(validate(&response, &core), expected);
         }
     }
 
@@ -333,7 +333,7 @@ mod tests {
         let data = vec![7; 8 << 10].into();
         let change = Entry { entry_type: EntryType::EntryConfChangeV2, index: 6, term: 3, data, ..Entry::default() };
         let append = Message { index: 5, log_term: 2, entries: vec![change].into(), ..message(MessageType::MsgAppend) };
-        assert_eq!(admit(&append, &core()), Ok(()));
+        assert_eq!(validate(&append, &core()), Ok(()));
     }
 
     /// Raft asserts that a new leader's log is durable. A node requests votes only once its log is
@@ -343,7 +343,7 @@ mod tests {
         let mut core = core();
         let entry = Entry { index: 6, term: 3, data: vec![1].into(), ..Entry::default() };
         let append = Message { index: 5, log_term: 2, entries: vec![entry].into(), ..message(MessageType::MsgAppend) };
-        assert_eq!(admit(&append, &core), Ok(()));
+        assert_eq!(validate(&append, &core), Ok(()));
         core.step(append);
         let rejections = [
             (MessageType::MsgRequestVoteResponse, "vote without a request"),
@@ -351,20 +351,20 @@ mod tests {
             (MessageType::MsgTimeoutNow, "log not durable"),
         ];
         for (kind, reason) in rejections {
-            assert_eq!(admit(&message(kind), &core), Err(AdmitError::Invalid(reason)));
+            assert_eq!(validate(&message(kind), &core), Err(ValidationError::Invalid(reason)));
         }
         handle_ready(&mut core);
         for (kind, _) in rejections {
-            assert_eq!(admit(&message(kind), &core), Ok(()));
+            assert_eq!(validate(&message(kind), &core), Ok(()));
         }
     }
 
     #[test]
     fn commit_index_beyond_log_means_lost_data() {
         let heartbeat = Message { commit: 6, ..message(MessageType::MsgHeartbeat) };
-        assert_eq!(admit(&heartbeat, &core()), Err(AdmitError::DataLost { commit: 6, last: 5 }));
+        assert_eq!(validate(&heartbeat, &core()), Err(ValidationError::DataLost { commit: 6, last: 5 }));
         let delayed = Message { commit: 6, term: 2, ..message(MessageType::MsgHeartbeat) };
-        assert_eq!(admit(&delayed, &core()), Ok(()), "raft ignores leaders of older terms");
+        assert_eq!(validate(&delayed, &core()), Ok(()), "raft ignores leaders of older terms");
     }
 
     prop_compose! {
@@ -423,9 +423,9 @@ mod tests {
     }
 
     proptest! {
-        /// Raft does not panic on any sequence of admitted messages, as a follower or as a leader.
+        /// Raft does not panic on any sequence of valid messages, as a follower or as a leader.
         #[test]
-        fn admitted_messages_never_make_raft_panic(
+        fn valid_messages_never_make_raft_panic(
             messages in prop::collection::vec(any_message(), 1..30),
             leads in any::<bool>(),
         ) {
@@ -440,7 +440,7 @@ mod tests {
                 prop_assert!(core.is_leader());
             }
             for message in messages {
-                if admit(&message, &core).is_ok() {
+                if validate(&message, &core).is_ok() {
                     core.step(message);
                     handle_ready(&mut core);
                 }

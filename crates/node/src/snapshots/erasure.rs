@@ -7,7 +7,7 @@
 //! 3. The member drops the entries up to that snapshot from memory and from the WAL, and deletes
 //!    all older snapshots.
 //!
-//! A rewrite may be unable to finish because there is no quorum, a follower lags, or the disk is
+//! An erasure may be unable to finish because there is no quorum, a follower lags, or the disk is
 //! short of space. The member then deletes as much as it can, and reports that old files remain.
 
 use raftkv_base::rare_paths::count_reached;
@@ -19,26 +19,26 @@ use super::tasks::SnapshotTasks;
 use crate::disk::durable_log::DurableLog;
 use crate::timer::Tick;
 
-/// Ticks for which a rewrite waits for a quorum and for slow followers. The followers rewrite their
+/// Ticks for which an erasure waits for a quorum and for slow followers. The followers erase their
 /// own files at the same time.
 const WAIT_TICKS_MAX: u64 = 100;
 
-/// Runs one rewrite at a time. Each response tells whether all older files are gone.
+/// Runs one erasure at a time. Each response tells whether all older files are gone.
 #[derive(Default)]
-pub struct Rewriter {
-    /// The reply channels of the waiting clients. The next rewrite serves all of these requests.
+pub struct Eraser {
+    /// The reply channels of the waiting clients. The next erasure serves all of these requests.
     waiting: Vec<oneshot::Sender<bool>>,
-    running: Option<Rewrite>,
-    /// The last log index at the start of the previous rewrite.
+    running: Option<RunningErasure>,
+    /// The last log index at the start of the previous erasure.
     previous_index: u64,
 }
 
-struct Rewrite {
+struct RunningErasure {
     replies: Vec<oneshot::Sender<bool>>,
     /// The last entry in the old files.
     last_index: u64,
     /// Whether the WAL was asked to start a new segment. If not, the active segment keeps its old
-    /// entries, and the rewrite is incomplete.
+    /// entries, and the erasure is incomplete.
     has_retired_segments: bool,
     step: Step,
 }
@@ -50,13 +50,13 @@ enum Step {
     Deleting { is_covered: bool },
 }
 
-impl Rewriter {
+impl Eraser {
     pub fn request(&mut self, reply: oneshot::Sender<bool>) {
         self.waiting.retain(|reply| !reply.is_closed());
         self.waiting.push(reply);
     }
 
-    /// Starts a rewrite if a request is waiting and no rewrite is running.
+    /// Starts an erasure if a request is waiting and no erasure is running.
     ///
     /// The log ends at `last_index`. The entries up to `replicated` are committed, and no reachable
     /// follower still needs them. `has_space` tells whether the disk has room for a new segment in
@@ -74,7 +74,7 @@ impl Rewriter {
             return;
         }
         let replies = std::mem::take(&mut self.waiting);
-        // Refuse the rewrite while a failed snapshot or unreplicated entries prevent the deletion
+        // Refuse the erasure while a failed snapshot or unreplicated entries prevent the deletion
         // of the old segments. Each attempt would only add another segment.
         let is_blocked = local.error.is_some() || replicated < self.previous_index.min(last_index);
         if is_blocked {
@@ -86,7 +86,7 @@ impl Rewriter {
             wal.retire_segments();
         }
         let step = Step::Replicating { until: now + WAIT_TICKS_MAX };
-        self.running = Some(Rewrite { replies, last_index, has_retired_segments: has_space, step });
+        self.running = Some(RunningErasure { replies, last_index, has_retired_segments: has_space, step });
     }
 
     /// Requests the snapshot once the old entries are replicated, or the wait for them has timed
@@ -95,13 +95,13 @@ impl Rewriter {
     /// Returns true when the old files can be deleted: the snapshot is durable, or taking it has
     /// failed.
     pub(super) fn advance(&mut self, local: &mut LocalSnapshots, published: u64, replicated: u64, now: Tick) -> bool {
-        let Some(rewrite) = &mut self.running else { return false };
-        if let Step::Replicating { until } = rewrite.step
-            && (replicated >= rewrite.last_index || now >= until)
+        let Some(erasure) = &mut self.running else { return false };
+        if let Step::Replicating { until } = erasure.step
+            && (replicated >= erasure.last_index || now >= until)
         {
-            rewrite.step = Step::Snapshotting { index: rewrite.last_index.min(published) };
+            erasure.step = Step::Snapshotting { index: erasure.last_index.min(published) };
         }
-        let Step::Snapshotting { index } = rewrite.step else { return false };
+        let Step::Snapshotting { index } = erasure.step else { return false };
         let is_waiting = local.retention.index() < index && local.error.is_none();
         if is_waiting {
             local.request(index);
@@ -114,21 +114,21 @@ impl Rewriter {
     /// Starts a task that deletes the older snapshots and waits for the WAL's compaction. The
     /// caller has requested that compaction up to the entry `base`.
     pub(super) fn delete(&mut self, base: u64, local: &LocalSnapshots, wal: &DurableLog, tasks: &mut SnapshotTasks) {
-        let rewrite = self.running.as_mut().expect("a rewrite has taken its snapshot");
+        let erasure = self.running.as_mut().expect("an erasure has taken its snapshot");
         let is_repairing = local.repair.is_pending();
-        rewrite.step = Step::Deleting { is_covered: base >= rewrite.last_index && !is_repairing };
+        erasure.step = Step::Deleting { is_covered: base >= erasure.last_index && !is_repairing };
         // During a repair, the newest snapshot may be corrupt. Passing index 0 keeps all snapshot
         // files.
-        tasks.finish_rewrite(if is_repairing { 0 } else { local.retention.index() }, wal.has_retired_files());
+        tasks.finish_erasure(if is_repairing { 0 } else { local.retention.index() }, wal.has_retired_files());
     }
 
     /// Responds to the requests. `is_deleted` tells whether the old snapshots and segments are
     /// gone.
     pub fn finish(&mut self, is_deleted: bool) {
-        let Rewrite { replies, last_index, has_retired_segments, step } =
-            self.running.take().expect("a rewrite has deleted files");
+        let RunningErasure { replies, last_index, has_retired_segments, step } =
+            self.running.take().expect("an erasure has deleted files");
         let is_complete = has_retired_segments && is_deleted && matches!(step, Step::Deleting { is_covered: true });
-        count_reached("snapshot: the files are rewritten");
+        count_reached("snapshot: the old files are erased");
         self.previous_index = last_index;
         replies.into_iter().for_each(|reply| channel::respond(reply, is_complete));
     }
