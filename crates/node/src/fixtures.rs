@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raft::eraftpb::HardState;
+use raft::eraftpb::{HardState, MessageType};
 use raftkv_channels::{Payload, RequestId};
 use raftkv_cluster::status::PeerStatus;
 use raftkv_cluster::{BOOTSTRAP, MemberId};
@@ -34,6 +34,19 @@ pub fn new_leader(voters: &[u64]) -> Core {
     core.campaign();
     settle(&mut core, voters);
     assert!(core.is_leader());
+    core
+}
+
+/// Returns member 1 as a leader that has won its election, but has not committed an entry yet.
+pub fn newly_elected(voters: &[u64]) -> Core {
+    let mut core = new_core(voters, &[]);
+    core.campaign();
+    while !core.is_leader() {
+        let Effects { disk_writes, messages, .. } = core.handle_ready();
+        disk_writes.iter().for_each(|write| core.persisted(write.number));
+        let requests = messages.iter().filter(|message| message.msg_type != MessageType::MsgAppend);
+        requests.filter_map(agree).for_each(|response| core.step(response));
+    }
     core
 }
 

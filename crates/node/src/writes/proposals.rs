@@ -373,9 +373,19 @@ mod tests {
 
     type WriteReceiver = oneshot::Receiver<Result<Applied<()>, Failure>>;
 
+    /// A write of this size fills a new window.
+    const LARGE_BYTES: usize = 100_000;
+
+    /// The deadline of a write at a member with a request timeout of ten minutes.
+    const LATE_DEADLINE: Tick = Tick(6000);
+
     fn write(proposals: &mut Proposals<()>, bytes: usize) -> WriteReceiver {
+        write_received_at(proposals, bytes, Instant::now(), Tick(5))
+    }
+
+    fn write_received_at(proposals: &mut Proposals<()>, bytes: usize, at: Instant, deadline: Tick) -> WriteReceiver {
         let (reply, response) = oneshot::channel();
-        proposals.accept(vec![0; bytes].into(), Instant::now(), reply, Tick(5));
+        proposals.accept(vec![0; bytes].into(), at, reply, deadline);
         response
     }
 
@@ -459,8 +469,10 @@ mod tests {
 
     #[test]
     fn writes_beyond_limit_are_rejected() {
-        let (mut proposals, _) = leader(&[1]);
-        let mut responses: Vec<_> = (0..=WRITES_MAX).map(|_| write(&mut proposals, 1)).collect();
+        let mut proposals = follower();
+        let _in_flight = write(&mut proposals, 1);
+        forward(&mut proposals, Tick(0));
+        let mut responses: Vec<_> = (0..WRITES_MAX).map(|_| write(&mut proposals, 1)).collect();
         assert_eq!(responses.pop().unwrap().try_recv().unwrap(), Err(Failure::Rejected(Rejection::Busy)));
         let (reply, _response) = oneshot::channel();
         proposals.accept(Bytes::from_static(b"free"), Instant::now(), reply, Tick(5));
@@ -527,6 +539,7 @@ mod tests {
         proposals.retry_forwards(Tick(0));
         assert_eq!(forward(&mut proposals, Tick(1)), []);
         assert_eq!(unsent.try_recv().unwrap(), Err(Failure::Rejected(Rejection::Busy)));
+        proposals.check_invariants(Tick(1));
 
         let core = new_core(&[1, 2], &[]);
         proposals.expire(&core, Tick(4), Rejection::Busy);
@@ -544,6 +557,150 @@ mod tests {
         propose(&mut proposals, &mut new_core(&[1, 2], &[]), &mut new_log(8 << 10, 0).0, Tick(0));
         let [Forward::Writes { timeout, reserve, .. }] = take_outbox(&mut proposals)[..] else { panic!("a batch") };
         assert_eq!((timeout, reserve), (Duration::from_secs(10), Duration::ZERO));
+    }
+
+    /// The first write is older than the second, or has an earlier deadline.
+    #[tokio::test(start_paused = true)]
+    async fn batch_gets_timeout_of_its_most_urgent_write() {
+        for (age_seconds, deadline, timeout_seconds) in [(20, LATE_DEADLINE, 10), (0, Tick(30), 3)] {
+            let mut proposals = follower();
+            let _first = write_received_at(&mut proposals, 10, Instant::now(), deadline);
+            tokio::time::advance(Duration::from_secs(age_seconds)).await;
+            let _second = write_received_at(&mut proposals, 10, Instant::now(), LATE_DEADLINE);
+            propose(&mut proposals, &mut new_core(&[1, 2], &[]), &mut new_log(8 << 10, 0).0, Tick(0));
+            let [Forward::Writes { timeout, .. }] = take_outbox(&mut proposals)[..] else { panic!("a batch") };
+            assert_eq!(timeout, Duration::from_secs(timeout_seconds));
+        }
+    }
+
+    #[test]
+    fn write_without_leader_is_rejected_at_deadline() {
+        let (mut proposals, core) = leader(&[1]);
+        proposals.leader_changed(None);
+        let mut response = write(&mut proposals, 10);
+        proposals.expire(&core, Tick(4), Rejection::NoLeader);
+        assert!(response.try_recv().is_err());
+        proposals.expire(&core, Tick(5), Rejection::NoLeader);
+        assert_eq!(response.try_recv().unwrap(), Err(Failure::Rejected(Rejection::NoLeader)));
+    }
+
+    /// Both writes have waited for 20 s in the service. The leader returns one as it steps down.
+    #[tokio::test(start_paused = true)]
+    async fn write_without_leader_is_rejected_at_age_limit() {
+        let (mut proposals, core, received_at) = (follower(), new_core(&[1, 2], &[]), Instant::now());
+        tokio::time::advance(Duration::from_secs(20)).await;
+        let returned = write_received_at(&mut proposals, 10, received_at, LATE_DEADLINE);
+        let (batch, request) = forward(&mut proposals, Tick(0))[0];
+        proposals.on_response(batch, vec![(request, Rejection::NoLeader)], Admission::Done, Tick(0));
+        proposals.leader_changed(None);
+        let queued = write_received_at(&mut proposals, 10, received_at, LATE_DEADLINE);
+
+        tokio::time::advance(Duration::from_secs(10)).await;
+        proposals.expire(&core, Tick(100), Rejection::NoLeader);
+        for mut response in [returned, queued] {
+            assert_eq!(response.try_recv().unwrap(), Err(Failure::Rejected(Rejection::NoLeader)));
+        }
+    }
+
+    /// The stream breaks during the first attempt of one write. The overloaded leader then sheds
+    /// the retry, and a new write.
+    #[test]
+    fn shed_write_is_rejected_unless_it_may_be_in_a_log() {
+        let mut proposals = follower();
+        let mut retried = write(&mut proposals, 10);
+        forward(&mut proposals, Tick(0));
+        proposals.retry_forwards(Tick(0));
+        let mut new = write(&mut proposals, 10);
+        for (batch, request) in forward(&mut proposals, Tick(1)) {
+            proposals.on_response(batch, vec![(request, Rejection::Busy)], Admission::TimedOut, Tick(1));
+        }
+        assert_eq!(new.try_recv().unwrap(), Err(Failure::Rejected(Rejection::Busy)));
+        assert_eq!(forward(&mut proposals, Tick(2)), [], "a retry would add to the overload");
+        proposals.expire(&new_core(&[1, 2], &[]), Tick(5), Rejection::Busy);
+        assert_eq!(retried.try_recv().unwrap(), Err(Failure::Unknown));
+    }
+
+    /// The first attempt may be in the previous leader's log.
+    #[test]
+    fn repeated_rejection_closes_only_one_attempt() {
+        let mut proposals = follower();
+        let mut response = write(&mut proposals, 10);
+        forward(&mut proposals, Tick(0));
+        proposals.leader_changed(Some(MemberId(3)));
+        let (batch, request) = forward(&mut proposals, Tick(0))[0];
+        for _ in 0..2 {
+            proposals.on_response(batch, vec![(request, Rejection::Busy)], Admission::Done, Tick(0));
+        }
+        proposals.expire(&new_core(&[1, 2], &[]), Tick(5), Rejection::Busy);
+        assert_eq!(response.try_recv().unwrap(), Err(Failure::Unknown));
+    }
+
+    /// The member restarts while its first batch waits at the leader. The first write of each
+    /// process has the same counter.
+    #[test]
+    fn response_to_previous_process_rejects_no_write() {
+        let [mut previous, mut restarted] = [1000, 2000].map(|boot| {
+            let Proposals { id, limits, rules, .. } = follower();
+            let mut proposals = Proposals::new(id, boot, limits, rules, Arc::default(), Arc::default());
+            proposals.leader_changed(Some(MemberId(2)));
+            proposals
+        });
+        let _lost = write(&mut previous, 10);
+        let (batch, request) = forward(&mut previous, Tick(0))[0];
+        let mut response = write(&mut restarted, 10);
+        forward(&mut restarted, Tick(0));
+        restarted.on_response(batch, vec![(request, Rejection::Busy)], Admission::TimedOut, Tick(0));
+        assert!(response.try_recv().is_err(), "the leader may have appended it");
+    }
+
+    /// A retry fills the window of the large writes, and the other writes have 0.4 s left.
+    #[test]
+    fn only_write_behind_a_full_window_is_shed() {
+        let mut proposals = follower();
+        let mut retried = write(&mut proposals, 1 << 20);
+        forward(&mut proposals, Tick(0));
+        proposals.leader_changed(Some(MemberId(3)));
+        let mut large = write(&mut proposals, 1 << 20);
+        assert_eq!(forward(&mut proposals, Tick(0)).len(), 1);
+        let mut small = write(&mut proposals, 10);
+        proposals.expire(&new_core(&[1, 2], &[]), Tick(1), Rejection::Busy);
+        assert_eq!(large.try_recv().unwrap(), Err(Failure::Rejected(Rejection::Busy)));
+        assert!(retried.try_recv().is_err() && small.try_recv().is_err());
+    }
+
+    #[test]
+    fn lost_batch_leaves_the_window_to_its_retry() {
+        let mut proposals = follower();
+        let _response = write(&mut proposals, LARGE_BYTES);
+        forward(&mut proposals, Tick(0));
+        proposals.retry_forwards(Tick(0));
+        assert_eq!(forward(&mut proposals, Tick(1)).len(), 1);
+    }
+
+    /// The outbox has dropped the batch, so no response arrives.
+    #[tokio::test(start_paused = true)]
+    async fn batch_leaves_the_window_at_the_age_limit() {
+        let mut proposals = follower();
+        let _dropped = write_received_at(&mut proposals, LARGE_BYTES, Instant::now(), LATE_DEADLINE);
+        forward(&mut proposals, Tick(0));
+        tokio::time::advance(WRITE_AGE_MAX).await;
+        proposals.observe(&new_core(&[1, 2], &[]), &PeerTable::new(MemberId(1), 10));
+        let _next = write(&mut proposals, LARGE_BYTES);
+        assert_eq!(forward(&mut proposals, Tick(0)).len(), 1);
+    }
+
+    /// The leader has applied entries 4 s ago that the follower still lacks.
+    #[test]
+    fn follower_that_is_far_behind_forwards_nothing() {
+        let (mut proposals, core, mut table) = (follower(), new_core(&[1, 2], &[]), PeerTable::new(MemberId(1), 10));
+        table.note_applied(MemberId(2), 100);
+        for _ in 0..40 {
+            proposals.observe(&core, &table);
+        }
+        let mut response = write(&mut proposals, 10);
+        assert_eq!(forward(&mut proposals, Tick(0)), []);
+        proposals.expire(&core, Tick(5), Rejection::Busy);
+        assert_eq!(response.try_recv().unwrap(), Err(Failure::Rejected(Rejection::Behind)));
     }
 
     fn forwarded(counter: u64, command: Bytes, timeout_seconds: u64) -> ForwardedBatch {
@@ -572,6 +729,53 @@ mod tests {
         proposals.accept_forwarded(batch, &core);
         proposals.leader_changed(None);
         assert_eq!(take_outbox(&mut proposals), [Forward::Response { batch: 7, rejected, admission: Admission::Done }]);
+    }
+
+    /// The window admits only the first write of the batch before the leader steps down.
+    #[test]
+    fn partly_appended_batch_has_only_its_rest_rejected() {
+        let (mut proposals, mut core) = leader(&[1, 2]);
+        let last = core.last_index();
+        let mut batch = forwarded(7, vec![0; LARGE_BYTES].into(), 5);
+        batch.writes.extend(forwarded(8, vec![0; LARGE_BYTES].into(), 5).writes);
+        let rejected = vec![(batch.writes[1].0, Rejection::NoLeader)];
+        proposals.accept_forwarded(batch, &core);
+        propose(&mut proposals, &mut core, &mut new_log(1 << 20, 0).0, Tick(0));
+        assert_eq!((core.last_index(), take_outbox(&mut proposals)), (last + 1, Vec::new()));
+        proposals.leader_changed(None);
+        assert_eq!(take_outbox(&mut proposals), [Forward::Response { batch: 7, rejected, admission: Admission::Done }]);
+    }
+
+    /// Returns the numbers of the batches that the leader has shed since the last call.
+    fn shed_batches(proposals: &mut Proposals<()>) -> Vec<u64> {
+        let number = |forward| match forward {
+            Forward::Response { batch, admission: Admission::TimedOut, .. } => batch,
+            other => panic!("{other:?}"),
+        };
+        take_outbox(proposals).into_iter().map(number).collect()
+    }
+
+    /// Both batches have 0.4 s left: batch 1 after waiting, and batch 2 on arrival.
+    #[tokio::test(start_paused = true)]
+    async fn late_batch_is_shed_early_only_at_a_full_window() {
+        for (is_full, expected) in [(true, [vec![2], vec![1], vec![]]), (false, [vec![], vec![], vec![1, 2]])] {
+            let (mut proposals, mut core) = leader(&[1, 2]);
+            let _own = write_received_at(&mut proposals, LARGE_BYTES, Instant::now(), LATE_DEADLINE);
+            if is_full {
+                propose(&mut proposals, &mut core, &mut new_log(1 << 20, 0).0, Tick(0));
+            }
+            let [first, second] = [1, 2].map(|number| forwarded(number, vec![0; LARGE_BYTES].into(), 5));
+            proposals.accept_forwarded(first, &core);
+            tokio::time::advance(Duration::from_millis(4600)).await;
+
+            proposals.accept_forwarded(second, &core);
+            let on_arrival = shed_batches(&mut proposals);
+            proposals.expire(&core, Tick(46), Rejection::Busy);
+            let at_next_tick = shed_batches(&mut proposals);
+            tokio::time::advance(Duration::from_millis(400)).await;
+            proposals.expire(&core, Tick(50), Rejection::Busy);
+            assert_eq!([on_arrival, at_next_tick, shed_batches(&mut proposals)], expected);
+        }
     }
 
     #[test]

@@ -46,3 +46,32 @@ impl Rules {
         payload.is_some_and(|payload| payload.iter().any(|(_, command)| (self.space)(command) != Space::Takes))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use raftkv_cluster::{ClusterId, MemberId};
+    use raftkv_wal::snapshot::Meta;
+
+    use super::*;
+    use crate::fixtures::{member, new_leader, new_log, newly_elected};
+
+    /// The entries that a new leader has yet to apply may enable the format.
+    #[test]
+    fn new_format_is_rejected_only_by_current_leader() {
+        let rules = Rules { format: |_| Some(2), is_valid: |_| true, space: |_| Space::Takes };
+        let (wal, _disk) = new_log(8 << 10, 0);
+        for (core, is_bootstrapped, expected) in [
+            (newly_elected(&[1, 2]), true, Rejection::NoLeader),
+            (new_leader(&[1, 2]), false, Rejection::NoLeader),
+            (new_leader(&[1, 2]), true, Rejection::NotUnderstood { member: MemberId(1) }),
+        ] {
+            let mut members = Members::new(MemberId(1), &Meta::bootstrap(&[1, 2].map(member)), BTreeMap::new(), false);
+            if is_bootstrapped {
+                members.learn_cluster_id(ClusterId::new(7).unwrap(), 1);
+            }
+            assert_eq!(rules.check(b"x", &core, &members, &wal), Err(expected));
+        }
+    }
+}
