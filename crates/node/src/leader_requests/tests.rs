@@ -6,7 +6,7 @@ use tokio::sync::mpsc;
 
 use super::*;
 use crate::core::raft_rs::forge_heartbeat;
-use crate::fixtures::{agree, new_core, settle};
+use crate::fixtures::{agree, new_core, newly_elected, replicate_write, settle};
 
 type Response = oneshot::Receiver<Result<Bytes, Failure>>;
 
@@ -31,7 +31,7 @@ impl Member {
         core.campaign();
         settle(&mut core, voters);
         let leader = Member::new(core);
-        let service = leader.leader_requests.service.open(leader.core.status().term);
+        let service = leader.open_service();
         (leader, service)
     }
 
@@ -71,6 +71,28 @@ impl Member {
 
     fn receive(&mut self, from: u64) {
         self.leader_requests.on_request(MemberId(from), 1, "request".into(), &self.core, &mut self.reads);
+    }
+
+    /// Receives a request from member 2 while the service has applied the entries up to `applied`.
+    fn receive_with_applied(&mut self, applied: u64) {
+        self.receive(2);
+        self.leader_requests.release(&self.core, &self.reads, applied);
+    }
+
+    /// Returns the requests that the service gets in the current term.
+    fn open_service(&self) -> mpsc::Receiver<LeaderRequest> {
+        self.leader_requests.service.open(self.core.status().term)
+    }
+
+    /// Deposes the leader and elects it again. Returns the requests that its new service gets.
+    fn reelect(&mut self, voters: &[u64]) -> mpsc::Receiver<LeaderRequest> {
+        self.core.step(forge_heartbeat(MemberId(3), MemberId(1), 9));
+        self.leader_requests.leader_changed();
+        self.core.campaign();
+        settle(&mut self.core, voters);
+        self.leader_requests.leader_changed();
+        assert!(self.core.is_leader());
+        self.open_service()
     }
 
     /// Returns the receivers of the requests that an iteration sends.
@@ -114,6 +136,114 @@ async fn service_gets_each_unapplied_entry_once() {
     leader.exchange(&appends);
     assert_eq!(unapplied(&mut leader), [leader.core.last_index()]);
     assert_eq!(unapplied(&mut leader).len(), 0);
+}
+
+/// Returns the indexes of the unapplied entries that come with the service's next request.
+fn unapplied_indexes(service: &mut mpsc::Receiver<LeaderRequest>) -> Vec<u64> {
+    service.try_recv().unwrap().unapplied.into_iter().map(|(index, _)| index).collect()
+}
+
+/// The first request of the term arrives before the service is ready for it.
+#[tokio::test]
+async fn entries_of_a_dropped_request_come_with_the_next() {
+    let (mut leader, not_ready) = Member::leader(&[1, 2, 3]);
+    drop(not_ready);
+    let revocation = replicate_write(&mut leader.core, &[2, 3]);
+    leader.receive_with_applied(revocation - 1);
+    let mut service = leader.open_service();
+    leader.receive_with_applied(revocation - 1);
+    assert_eq!(unapplied_indexes(&mut service), [revocation]);
+}
+
+#[tokio::test]
+async fn service_of_next_term_gets_unapplied_entry_again() {
+    let (mut leader, mut service) = Member::leader(&[1, 2, 3]);
+    let revocation = replicate_write(&mut leader.core, &[2, 3]);
+    leader.receive_with_applied(revocation - 1);
+    assert_eq!(unapplied_indexes(&mut service), [revocation]);
+    let mut service = leader.reelect(&[2, 3]);
+    leader.receive_with_applied(revocation - 1);
+    assert_eq!(unapplied_indexes(&mut service), [revocation]);
+}
+
+/// The service could not tell whether that entry revokes the lease.
+#[tokio::test]
+async fn unapplied_entry_only_on_disk_drops_the_request() {
+    let (mut leader, service) = Member::leader(&[1, 2, 3]);
+    let revocation = replicate_write(&mut leader.core, &[2, 3]);
+    leader.core.shrink(revocation, 0);
+    leader.receive_with_applied(revocation - 1);
+    assert!(service.is_empty());
+    leader.receive_with_applied(revocation);
+    assert_eq!(service.len(), 1, "the service has caught up");
+}
+
+/// The leader may not know yet that the previous leader has committed a revocation.
+#[tokio::test]
+async fn new_leader_serves_no_request_before_first_commit() {
+    let mut leader = Member::new(newly_elected(&[1, 2, 3]));
+    let service = leader.open_service();
+    leader.receive(2);
+    let appends = leader.iterate(Tick(0));
+    assert!(service.is_empty());
+    leader.exchange(&appends);
+    let heartbeats = leader.iterate(Tick(0));
+    leader.exchange(&heartbeats);
+    leader.iterate(Tick(0));
+    assert_eq!(service.len(), 1);
+}
+
+/// The term stays the same, so the service is still running.
+#[tokio::test]
+async fn leader_that_steps_down_releases_no_request() {
+    let (mut leader, service) = Member::leader(&[1, 2, 3]);
+    leader.receive(2);
+    while leader.core.is_leader() {
+        leader.core.tick();
+    }
+    leader.iterate(Tick(0));
+    assert!(service.is_empty());
+}
+
+/// Member 2 has confirmed only the earlier term.
+#[tokio::test]
+async fn reelected_leader_drops_request_of_earlier_term() {
+    let (mut leader, _) = Member::leader(&[1, 2, 3]);
+    leader.receive(2);
+    let service = leader.reelect(&[2, 3]);
+    leader.iterate(Tick(0));
+    assert!(service.is_empty());
+}
+
+#[tokio::test]
+async fn request_of_earlier_term_delays_no_response() {
+    let (mut leader, _stalled_service) = Member::leader(&[1, 2, 3]);
+    leader.receive(3);
+    leader.iterate(Tick(0));
+    let mut service = leader.reelect(&[2, 3]);
+    leader.receive(2);
+    leader.iterate(Tick(0));
+    service.try_recv().unwrap().reply.send(Ok("renewed".into())).unwrap();
+    leader.leader_requests.forward_finished_responses(MemberId(1));
+    assert_eq!(leader.sent_to(Tick(0)), [2]);
+}
+
+/// A read index from the real leader would confirm nothing about this member.
+#[tokio::test]
+async fn follower_ignores_request_of_another_follower() {
+    let mut follower = Member::follower();
+    settle(&mut follower.core, &[]);
+    follower.receive(3);
+    assert_eq!(follower.iterate(Tick(0)), []);
+}
+
+#[tokio::test]
+async fn follower_ignores_response_of_another_follower() {
+    let mut follower = Member::follower();
+    let mut response = follower.ask();
+    assert_eq!(follower.sent_to(Tick(0)), [2]);
+    follower.leader_requests.on_response(MemberId(3), 101, 5, Some("renewed".into()), &follower.core);
+    assert_eq!(response.try_recv(), Err(TryRecvError::Empty));
 }
 
 #[tokio::test]
