@@ -63,6 +63,8 @@ pub struct FakePeersState {
     pub is_disconnected: bool,
     /// The rejected writes in the node's last response to a forwarded batch.
     pub rejected: Option<Vec<(RequestId, Rejection)>>,
+    /// The receiver of the node's last leader request.
+    pub last_asked: Option<MemberId>,
     /// The last raft message that the node has sent.
     pub last_sent: Option<Message>,
 }
@@ -157,10 +159,8 @@ impl FakePeers {
                 self.forwarded.send(Forwarded::Writes(writes, reply)).ok();
             }
             Forward::Response { rejected, .. } => self.state().rejected = Some(rejected),
-            Forward::LeaderRequest { .. } | Forward::LeaderResponse { .. } => {
-                panic!("these tests send no leader requests")
-            }
-            Forward::LateDisk | Forward::Receipt(_) => {}
+            Forward::LeaderRequest { .. } => self.state().last_asked = Some(MemberId(message.to)),
+            Forward::LeaderResponse { .. } | Forward::LateDisk | Forward::Receipt(_) => {}
         }
     }
 }

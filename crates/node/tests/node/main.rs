@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
+mod admission;
 mod after_failure;
 mod catch_up;
 mod changes;
@@ -170,6 +171,16 @@ struct TestNode {
 impl TestNode {
     /// Bootstraps a cluster of `initial_members`, or restarts from the disk. All peers are up.
     fn start(disk: &MemoryDisk, initial_members: u64, policy: SnapshotPolicy) -> TestNode {
+        TestNode::start_with_writer(disk, initial_members, policy, ManualWriter::run)
+    }
+
+    /// Like [`TestNode::start`], but `run_writer` does the work of the WAL's threads.
+    fn start_with_writer<F: Future<Output = ()> + Send + 'static>(
+        disk: &MemoryDisk,
+        initial_members: u64,
+        policy: SnapshotPolicy,
+        run_writer: impl FnOnce(ManualWriter) -> F,
+    ) -> TestNode {
         blocking::in_place();
         let metrics = Arc::<Metrics>::default();
         let data_dir = data_dir(disk, policy, &metrics);
@@ -202,7 +213,7 @@ impl TestNode {
             forwarded,
             stop: stop.clone(),
             node: tokio::spawn(node.run(stop)),
-            log: tokio::spawn(log.unwrap().run()),
+            log: tokio::spawn(run_writer(log.unwrap())),
         }
     }
 
