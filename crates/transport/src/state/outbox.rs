@@ -354,6 +354,20 @@ mod tests {
         }
     }
 
+    /// Leader requests and responses have the same type as forwarded writes. They use the field of
+    /// the timeout for other values.
+    #[tokio::test(start_paused = true)]
+    async fn response_to_forwarded_writes_has_no_timeout() {
+        let outbox = Outbox::default();
+        let streams = StreamKind::ALL.map(|kind| outbox.attach(kind, CancellationToken::new(), IO_TIMEOUT));
+        let response = Message { msg_type: MessageType::MsgPropose, commit: 2, ..Message::default() };
+        outbox.push([response.clone().into()].into_iter());
+        tokio::time::advance(Duration::from_secs(1)).await;
+        let stream = streams[StreamKind::of(&response) as usize];
+        let TakenMessages::Messages { messages, .. } = outbox.take(stream, Waker::noop()) else { panic!("messages") };
+        assert_eq!(messages[0].message, response);
+    }
+
     #[test]
     fn full_outbox_drops_new_messages() {
         let outbox = Outbox::default();

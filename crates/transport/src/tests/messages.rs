@@ -318,6 +318,27 @@ async fn transfer_counts_toward_a_forwarded_timeout() {
     }
 }
 
+/// Each batch takes 2 s, and the link is never idle between them.
+#[tokio::test(start_paused = true)]
+async fn each_forwarded_batch_loses_only_its_own_transfer() {
+    let (events, mut received) = mpsc::channel(100);
+    let reader = Shared::new(settings(2, 1, &dead_url(), Arc::new(NoSnapshots)), events, CancellationToken::new());
+    let batch = Message { msg_type: MessageType::MsgPropose, commit: 5000, ..append(1, 2, 7, 1000) };
+    let mut unsent = frames([1, 2].map(|sequence| (1, sequence, batch.clone())));
+    let (mut link, body) = http_body_util::Channel::<Bytes>::new(1);
+    let sending = async move {
+        for bytes in [1, unsent.len() * 3 / 4] {
+            link.send_data(unsent.split_to(bytes)).await.unwrap();
+            tokio::time::sleep(Duration::from_secs(2)).await;
+        }
+        link.send_data(unsent).await.unwrap();
+    };
+    let sender = quiet_peer(1);
+    tokio::join!(sending, read_alone(&reader, &sender, body));
+    let timeout = |event| if let PeerEvent::Message(packet) = event { Some(packet.message.commit) } else { None };
+    assert_eq!(Vec::from_iter(std::iter::from_fn(|| received.try_recv().ok()).filter_map(timeout)), [3000; 2]);
+}
+
 /// The message has arrived in the socket while the reader was paused.
 #[tokio::test(start_paused = true)]
 async fn message_from_a_long_pause_is_discarded() {
