@@ -46,3 +46,17 @@ impl Heartbeat {
         now.saturating_duration_since(*self.0.lock()) > WRITE_AGE_MAX
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The accept loop runs first after the pause. The sockets must still notice the pause.
+    #[tokio::test(start_paused = true)]
+    async fn stopped_heartbeat_does_not_resume() {
+        let heartbeat = Heartbeat::start();
+        tokio::time::advance(WRITE_AGE_MAX + HEARTBEAT_INTERVAL).await;
+        assert!(!heartbeat.beat());
+        assert!(heartbeat.has_stopped(Instant::now()));
+    }
+}

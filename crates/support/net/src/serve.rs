@@ -259,10 +259,11 @@ fn is_client_error(error: &io::Error) -> bool {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
+    use std::pin::Pin;
     use tokio::net::TcpListener;
 
     use raftkv_tls::{ClientConfig, ClientSettings, Keyring, Port, Secret, SecretSource, TlsSources};
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, ReadBuf};
     use tokio::sync::watch;
 
     use super::*;
@@ -346,6 +347,49 @@ mod tests {
             assert_eq!(echo(&mut connect().await, 4).await, Some(4));
             assert_eq!(protocol.0.get(), if is_served { 5 } else { 3 });
         }
+    }
+
+    #[tokio::test]
+    async fn read_after_a_long_pause_returns_no_bytes() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (stream, _) = listener.accept().await.unwrap();
+        client.write_all(b"old write").await.unwrap();
+        stream.readable().await.unwrap();
+        let limits = PortLimits::default();
+        let mut socket = Socket::new(stream, limits.write_timeout, limits.budget.open());
+        socket.heartbeat = Some(Heartbeat::start());
+        tokio::time::pause();
+        tokio::time::advance(Duration::from_secs(31)).await;
+
+        let mut bytes = [0; 16];
+        let mut buffer = ReadBuf::new(&mut bytes);
+        poll_fn(|cx| Pin::new(&mut socket).poll_read(cx, &mut buffer)).await.unwrap_err();
+        assert_eq!(buffer.filled(), b"");
+    }
+
+    /// A request is still in flight 40 s after the shutdown has begun.
+    #[tokio::test]
+    async fn long_shutdown_does_not_count_as_a_pause() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let (limits, stop) = (PortLimits::default(), CancellationToken::new());
+        tokio::spawn(serve(
+            vec![listener],
+            Tls::default(),
+            Counting::default(),
+            limits,
+            Gauge::default(),
+            stop.clone(),
+        ));
+        let mut client = Connection::dialed(Plain(dial(address, None).await.unwrap()));
+        assert_eq!(echo(&mut client, 1).await, Some(1));
+
+        stop.cancel();
+        tokio::time::pause();
+        sleep(Duration::from_secs(40)).await;
+        tokio::time::resume();
+        assert_eq!(echo(&mut client, 2).await, Some(2));
     }
 
     #[tokio::test]
