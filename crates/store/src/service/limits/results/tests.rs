@@ -1,8 +1,10 @@
+use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use raftkv_channels::Request;
 use raftkv_memory_budget::Budget;
-use tokio::time::timeout;
+use tokio::time::{Instant, advance, timeout};
 
 use super::*;
 use crate::Caller;
@@ -109,5 +111,28 @@ async fn only_large_results_wait_for_memory() {
         timeout(Duration::from_millis(100), served).await.unwrap_err();
         assert!(expected.contains(&proposed.len()), "{} reads: {} proposals", ops.len(), proposed.len());
         assert_eq!(budget.evictions(), 0);
+    }
+}
+
+/// The first proposal reserves memory, and takes 20 s. The store defers it, so a long one follows.
+#[tokio::test(start_paused = true)]
+async fn write_keeps_its_age_in_each_proposal() {
+    for has_slow_body in [false, true] {
+        let mut member = member_with(100);
+        let (service, caller, began) = (member.service.clone(), caller(), Instant::now());
+        let mut session = service.session(&caller);
+        if has_slow_body {
+            session = session.for_request_from(Some(began));
+            advance(Duration::from_secs(5)).await;
+        }
+        let mut write = pin!(session.transact(txn(vec![get(); 100]), Some(b"once")));
+        for proposal in ["first", "long"] {
+            let mut held = None;
+            let serving = member.serve(&mut write, |_, request| held = Some(request));
+            timeout(Duration::from_secs(20), serving).await.expect_err("the write waits for its commit");
+            let request = held.expect("the service has proposed the write");
+            assert!(matches!(request, Request::Write { received_at, .. } if received_at == began), "{proposal}");
+            member.commit(request);
+        }
     }
 }
