@@ -1,16 +1,20 @@
 //! Renewals in a cluster of three, and the leader's rules on their own. `tests/simulation` has the
 //! stalls of disks.
 
+use raftkv_channels::{Request, RequestId};
 use raftkv_log::internal::Payload;
 use raftkv_log::{ClusterChange, MemberId, TestCluster, Timestamp};
+use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 use super::*;
 use crate::clocks::ClusterInstant;
-use crate::command::{Access, AuthChange, Block, Bounds, Closing, Envelope, KeyRange, LeaseOption, Op, Proof, ROOT};
+use crate::command::{
+    Access, AuthChange, Block, Bounds, Closing, Envelope, KeyRange, LeaseOption, Op, Proof, ROOT, Script,
+};
 use crate::state::{Expiry, read_snapshot, write_snapshot};
-use crate::testing::{caller, payload};
+use crate::testing::{Member, caller, payload};
 use crate::{ApplyError, Error, Service};
 
 const LEASE: u64 = 7;
@@ -161,6 +165,57 @@ async fn isolated_leader_confirms_no_renewal() {
     assert_eq!(cluster.renew(leader).await, Ok(10_000));
 }
 
+/// Returns a member whose store has opened a lease of 10 s in term 1, with entry 3.
+fn member_with_open_lease() -> Member {
+    let member = Member::start();
+    member.apply(2, Command::Grant { lease: LEASE, ttl_millis: 10_000 });
+    member.apply(3, Command::OpenLeases { leases: vec![LEASE] });
+    member
+}
+
+/// Sends two requests to the leader of `term`: one of a newer version, which brings the `unapplied`
+/// entries, and then a renewal. Returns whether the leader renews the lease.
+async fn is_renewed_in_term(term: u64, unapplied: Vec<(u64, Payload)>) -> bool {
+    let member = member_with_open_lease();
+    let (sender, requests) = mpsc::channel(2);
+    sender.try_send(LeaderRequest { body: "newer".into(), unapplied, reply: oneshot::channel().0 }).unwrap();
+    let body = to_bytes(&LeaseRequest::Renew { identity: Identity::ANONYMOUS, leases: vec![LEASE] });
+    let (reply, response) = oneshot::channel();
+    sender.try_send(LeaderRequest { body, unapplied: Vec::new(), reply }).unwrap();
+    drop(sender);
+    Leader { log: &member.service.log, term, open: Mutex::default() }.serve(requests).await;
+    response.await == Ok(Ok(to_bytes(&vec![Some(10_000_u64)])))
+}
+
+/// The first entry of term 2 will close the lease, so a renewal in memory would be lost.
+#[tokio::test]
+async fn new_leader_renews_no_lease_of_an_earlier_term() {
+    assert!(is_renewed_in_term(1, Vec::new()).await);
+    assert!(!is_renewed_in_term(2, Vec::new()).await);
+}
+
+#[tokio::test]
+async fn entry_from_declined_request_forbids_a_renewal() {
+    let revocation = payload(4, Timestamp::default(), &Command::Revoke { lease: LEASE }.into());
+    let undecodable = Payload::one(RequestId { node: MemberId(2), boot: 1, counter: 1 }, vec![0xff; 8].into());
+    for entry in [revocation, undecodable] {
+        assert!(!is_renewed_in_term(1, vec![(4, entry)]).await);
+    }
+}
+
+/// The member cannot tell to which lease the only TTL belongs.
+#[tokio::test]
+async fn response_with_too_few_ttls_renews_no_lease() {
+    let mut member = member_with_open_lease();
+    let (service, caller) = (member.service.clone(), caller());
+    let session = service.session(&caller);
+    let renewed = member.serve(session.renew_in_memory(&[6, LEASE]), |_, request| {
+        let Request::ToLeader { reply, .. } = request else { panic!("unexpected request: {request:?}") };
+        reply.send(Ok(to_bytes(&vec![Some(10_000_u64)]))).unwrap();
+    });
+    assert_eq!(renewed.await.unwrap().value, [None, None]);
+}
+
 /// Returns a state with a lease of 10 s that has just been opened, and the leader's memory.
 fn opened() -> (State, OpenLeases) {
     let mut state = State::bootstrapped(1);
@@ -188,6 +243,36 @@ fn stall_of_the_leader_counts_for_6_seconds() {
     let closing = Closing { lease: LEASE, opening: 3, deadline: ClusterInstant::of(state.log_time()).after(64_000) };
     assert_eq!(open.next_due(&state), Due::Closings(vec![closing]));
     assert_eq!(open.renew(&state, LEASE), None);
+}
+
+/// The renewal arrives before the leader has begun to close the lease.
+#[test]
+fn renewal_after_the_deadline_is_declined() {
+    for (millis, expected) in [(10_000, Some(10_000)), (10_001, None)] {
+        let (state, mut open) = opened();
+        open.update(&state, state.log_time().after(5000));
+        open.note_request();
+        assert_eq!(renew_after(millis, &state, &mut open), expected);
+    }
+}
+
+/// The leader has just been deposed, and follows its successor's clock.
+#[test]
+fn clock_that_steps_back_counts_no_time_twice() {
+    let (state, mut open) = opened();
+    for millis in [5000, 1000, 5000] {
+        open.update(&state, state.log_time().after(millis));
+        open.note_request();
+    }
+    assert_eq!(open.left_millis(&state, LEASE), Some(5000));
+}
+
+/// The leader had no open lease for a minute, so no request reached it. That was no stall.
+#[test]
+fn first_lease_after_idle_time_counts_down() {
+    let (state, mut open) = opened_in_turn(10_000, &[(LEASE, 60_000)]);
+    open.update(&state, state.log_time().after(4000));
+    assert_eq!(open.left_millis(&state, LEASE), Some(6000));
 }
 
 #[test]
@@ -322,6 +407,28 @@ fn closing_of_an_earlier_opening_has_no_effect() {
     assert_eq!(state.leases().expiry(LEASE), None);
 }
 
+/// The store's clock has skipped most of the stall, and the cluster's clock has not.
+#[test]
+fn closing_after_a_stall_keeps_the_time_left() {
+    let (mut state, _) = opened();
+    state.apply_after(60_000, Envelope::default());
+    let deadline = ClusterInstant::of(state.log_time()).after(1000);
+    state.apply_one(Command::CloseLeases(vec![Closing { lease: LEASE, opening: 3, deadline }]));
+    assert_eq!(state.leases().deadline(LEASE), Some(state.time().clock.after(1000)));
+}
+
+/// An election would restart the TTL of an open lease.
+#[test]
+fn renewal_does_not_open_the_ttl_of_a_key() {
+    let mut state = State::bootstrapped(1);
+    let put = Op::Put { key: b"k".into(), value: Some(b"v".into()), lease: LeaseOption::TtlMillis(1000), prev: false };
+    state.apply_one(Command::Txn(vec![Block { then: vec![put], ..Block::default() }]));
+    let (lease, _) = state.leases().iter().next().unwrap();
+    state.apply_one(Command::OpenLeases { leases: vec![lease] });
+    state.apply_after(1001, Envelope::default());
+    assert_eq!(state.len(), 0);
+}
+
 #[test]
 fn restore_gives_an_open_lease_its_full_ttl() {
     let (mut state, _) = opened();
@@ -338,26 +445,24 @@ fn restore_gives_an_open_lease_its_full_ttl() {
 fn unapplied_entry_may_take_a_permission_away() {
     let (mut state, mut open) = opened();
     let name = || "app".to_owned();
+    let keys = || Bounds::of(&KeyRange::Prefix(b"app/".into()));
     for change in [
         AuthChange::AddUser { user: ROOT.into(), password: None },
         AuthChange::GrantRole { user: ROOT.into(), role: ROOT.into() },
         AuthChange::AddUser { user: name(), password: None },
         AuthChange::AddRole { role: name() },
         AuthChange::GrantRole { user: name(), role: name() },
-        AuthChange::GrantPermission {
-            role: name(),
-            keys: Bounds::of(&KeyRange::Prefix(b"app/".into())),
-            access: Access::Write,
-        },
+        AuthChange::GrantPermission { role: name(), keys: keys(), access: Access::Write },
         AuthChange::Enable,
     ] {
         state.apply_one(Command::Auth(change.into()))[0].result.as_ref().unwrap();
     }
-    let attach = |key: &'static str, lease| {
+    let block = |key: &'static str, lease| {
         let lease = LeaseOption::Lease(lease);
         let put = Op::Put { key: key.as_bytes().into(), value: Some(b"v".into()), lease, prev: false };
-        Command::Txn(vec![Block { then: vec![put], ..Block::default() }])
+        Block { then: vec![put], ..Block::default() }
     };
+    let attach = |key, lease| Command::Txn(vec![block(key, lease)]);
     let mut renew = |user, entries: &[(u64, Payload)]| {
         let mut unapplied = Unapplied::default();
         unapplied.extend(entries, state.applied());
@@ -369,12 +474,18 @@ fn unapplied_entry_may_take_a_permission_away() {
         (attach("app/own", LEASE), true),
         (attach("foreign", LEASE), false),
         (attach("foreign", 8), true),
+        (Command::Script(Script { block: block("foreign", LEASE), ..Script::default() }.into()), false),
         (Command::Revoke { lease: LEASE }, false),
         (Command::Revoke { lease: 8 }, true),
         (Command::Auth(AuthChange::DeleteUser { user: name() }.into()), false),
         (Command::Auth(AuthChange::DeleteUser { user: "other".into() }.into()), true),
         (Command::Auth(AuthChange::DeleteRole { role: name() }.into()), false),
         (Command::Auth(AuthChange::DeleteRole { role: "other".into() }.into()), true),
+        (Command::Auth(AuthChange::Disable.into()), false),
+        (Command::Auth(AuthChange::SetPassword { user: name(), password: None }.into()), false),
+        (Command::Auth(AuthChange::RevokeRole { user: name(), role: name() }.into()), false),
+        (Command::Auth(AuthChange::GrantPermission { role: name(), keys: keys(), access: Access::Read }.into()), false),
+        (Command::Auth(AuthChange::RevokePermission { role: name(), keys: keys() }.into()), false),
     ] {
         let entry = payload(1, Timestamp::default(), &command.clone().into());
         assert!(renew("app", &[(state.applied(), entry.clone())]), "an applied entry has no further effect");

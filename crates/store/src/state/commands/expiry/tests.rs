@@ -2,6 +2,10 @@
 
 use std::sync::LazyLock;
 
+use raftkv_channels::clock::Stamp;
+use raftkv_channels::{Payload, RequestId};
+use raftkv_log::{LogPosition, MemberId};
+
 use super::*;
 use crate::command::{Compare, KeyRange, LeaseOption, Operand, Query, Relation, Script};
 use crate::state::{ApplyError, KEPT_MILLIS, OpResult, Output, TxnResult, read_snapshot, write_snapshot};
@@ -64,6 +68,45 @@ fn no_command_sees_an_overdue_key_or_lease() {
     assert_eq!(run_late(Command::Renew { leases: vec![7] }), (Ok(Output::Renewed(vec![None])), left));
     assert_eq!(run_late(Command::Revoke { lease: 7 }), (Err(ApplyError::LeaseNotFound(7)), left));
     assert_eq!(run_late(txn(put(b"new", LeaseOption::Lease(7)))), (Err(ApplyError::LeaseNotFound(7)), left));
+}
+
+/// Lease 7 is open, so the deadline that it got with its opening does not count.
+#[test]
+fn command_in_a_mass_expiry_ends_no_open_lease() {
+    let mut state = STORE.clone();
+    state.apply_one(Command::OpenLeases { leases: vec![7] });
+    let renewed = state.apply_after(10, Command::Renew { leases: vec![7] }).remove(0).result;
+    assert_eq!(renewed, Ok(Output::Renewed(vec![Some(6)])));
+}
+
+/// Advances the time as an entry of `term` does, `millis` after the last entry.
+fn advance_in_term(state: &mut State, term: u64, is_transferred: bool, millis: u64) {
+    let stamp = Stamp { time: state.log_time().after(millis), is_transferred };
+    let request = RequestId { node: MemberId(1), boot: 1, counter: 1 };
+    let payload = Payload::single(stamp, request, Envelope::default().encode().unwrap());
+    state.advance_time(&Entry::new(LogPosition { index: state.applied() + 1, term }, &payload));
+}
+
+/// The mass expiry has not reached lease 7, so its deadline does not include the grace yet.
+#[test]
+fn command_after_the_grace_period_sees_no_lease() {
+    let mut state = STORE.clone();
+    advance_in_term(&mut state, 2, false, 10);
+    advance_in_term(&mut state, 2, false, 6000);
+    state.expire_named(&Command::Renew { leases: vec![7] }.into());
+    assert_eq!(state.leases().get(7), None);
+}
+
+/// The last entry is of term 1, and 3 s old. If a transfer begins term 3, the cluster has lost its
+/// leader in between.
+#[test]
+fn only_a_direct_transfer_adds_no_grace() {
+    for (term, is_transferred, grace_millis) in [(2, true, 0), (2, false, 8000), (3, true, 8000)] {
+        let mut state = State::bootstrapped(1);
+        state.apply_one(Command::Grant { lease: 7, ttl_millis: 10_000 });
+        advance_in_term(&mut state, term, is_transferred, 3000);
+        assert_eq!(state.leases().deadline(7), Some(StoreInstant(10_000 + grace_millis)), "term {term}");
+    }
 }
 
 #[test]
