@@ -51,6 +51,8 @@ pub struct Wal {
     frame_last_index: u64,
     /// `frame` contains a snapshot that replaces the log.
     frame_resets_log: bool,
+    /// The ID of the segment with the last frame that replaced the log with a snapshot.
+    reset_segment: u64,
     checkpoint: Checkpoint,
     /// Segments with a lower ID are *retired*: they may be corrupt or missing, or hold deleted
     /// data. The log deletes retired segments instead of recycling them.
@@ -271,6 +273,7 @@ impl Wal {
             frame_first_index: None,
             frame_last_index: 0,
             frame_resets_log: false,
+            reset_segment: FIRST_ID,
             checkpoint,
             first_trusted: FIRST_ID,
             has_old_spare: false,
@@ -293,6 +296,11 @@ impl Wal {
             wal.append_batch(batch)?;
             let newest = batch.iter().filter_map(|append| append.snapshot).next_back();
             if let Some(snapshot) = newest {
+                // A later frame of the batch may have begun a new segment. The only checkpoint is
+                // then in a segment that may be removed next, so write the checkpoint again.
+                if wal.reset_segment != wal.active.header.id {
+                    wal.write_compaction(snapshot)?;
+                }
                 wal.free_segments(snapshot.index)?;
             }
             Ok(())
@@ -556,6 +564,7 @@ impl Wal {
                 earlier.last_index = 0;
             }
             self.active.last_index = 0;
+            self.reset_segment = self.active.header.id;
         }
         self.active.last_index = self.active.last_index.max(self.frame_last_index);
         if let Some(first_index) = self.frame_first_index {

@@ -634,6 +634,20 @@ fn snapshot_in_a_batch_replaces_earlier_appends() {
     assert_eq!(Model::from(&recovered), batch.iter().fold(Model::default(), |model, append| model.with(append)));
 }
 
+/// The entry after the snapshot does not fit into the snapshot's frame, and begins a new segment.
+/// The previous segment then holds no needed entry, but the only record of the snapshot.
+#[test]
+fn snapshot_at_the_end_of_a_segment_is_recovered() {
+    let disk = MemoryDisk::new();
+    let mut wal = create(&disk).unwrap();
+    let installed = Append { snapshot: Some(position(5, 2)), ..append(2, 6..6) };
+    let large = Append { entries: vec![entry(2, 6, vec![7; 900])], ..Append::default() };
+    let model = Model::default().with(&installed).with(&large);
+    wal.append(&[installed, large]).unwrap();
+    assert!(wal.active.header.id > 1);
+    assert_eq!(Model::from(&open(&disk).unwrap().1), model);
+}
+
 #[test]
 fn disk_is_full_until_a_spare_fits() {
     let disk = MemoryDisk::new();
