@@ -11,7 +11,7 @@ use super::format::{BLOCK_BYTES_MAX, SnapshotWriter};
 use super::synced_appender::SyncedAppender;
 use super::{Incoming, Meta, SnapshotReader, Snapshots, Trailer};
 use crate::Error;
-use crate::disk::{Disk, RealDisk};
+use crate::disk::{Disk, DiskError, DiskFile, RealDisk};
 use crate::testing::MemoryDisk;
 use crate::tests::position;
 
@@ -334,6 +334,19 @@ fn failed_data_writer_leaves_no_snapshot() {
     assert_eq!((unfinished(&disk), snapshots.list().unwrap()), (0, vec![]));
 }
 
+/// The caller deletes the previous snapshot as soon as the write has succeeded.
+#[test]
+fn snapshot_corrupted_by_the_disk_is_not_kept() {
+    let disk = MemoryDisk::new();
+    let snapshots = open(&disk);
+    let written = snapshots.write(&meta(5, 1), |out| {
+        disk.flip(Path::new("/data/snap/0.new"), 8 * 50);
+        out.write_all(&data(5))
+    });
+    assert!(matches!(written, Err(Error::Corrupt { .. })), "{written:?}");
+    assert_eq!((snapshots.list().unwrap(), unfinished(&disk)), (Vec::new(), 0));
+}
+
 #[test]
 fn newest_returns_the_newest_snapshot_in_the_log() {
     let disk = MemoryDisk::new();
@@ -394,6 +407,61 @@ fn purge_keeps_the_snapshot_that_the_log_needs() {
         let indexes: Vec<u64> = open(&disk).list().unwrap().iter().map(|snapshot| snapshot.index).collect();
         assert_eq!(indexes, left, "keep {keep}, needed from {needed_from}");
     }
+}
+
+/// A disk on which another purge runs just before each removal.
+struct RacingDisk(MemoryDisk);
+
+impl Disk for RacingDisk {
+    fn remove(&self, path: &Path) -> Result<(), DiskError> {
+        Snapshots::open_read_only(Arc::new(self.0.clone()), Path::new(DATA)).purge(1, 20).unwrap();
+        self.0.remove(path)
+    }
+
+    fn list(&self, dir: &Path) -> Result<Vec<String>, DiskError> {
+        self.0.list(dir)
+    }
+
+    fn sync_dir(&self, dir: &Path) -> Result<(), DiskError> {
+        self.0.sync_dir(dir)
+    }
+
+    fn create_dir(&self, dir: &Path) -> Result<(), DiskError> {
+        self.0.create_dir(dir)
+    }
+
+    fn open(&self, path: &Path) -> Result<Box<dyn DiskFile>, DiskError> {
+        self.0.open(path)
+    }
+
+    fn create(&self, path: &Path) -> Result<Box<dyn DiskFile>, DiskError> {
+        self.0.create(path)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> Result<(), DiskError> {
+        self.0.rename(from, to)
+    }
+
+    fn size(&self, path: &Path) -> Result<Option<u64>, DiskError> {
+        self.0.size(path)
+    }
+
+    fn free_bytes(&self, dir: &Path) -> Result<u64, DiskError> {
+        self.0.free_bytes(dir)
+    }
+
+    fn random(&self) -> Result<u64, getrandom::Error> {
+        self.0.random()
+    }
+}
+
+/// The node purges after taking a snapshot and when space is short, and both can happen at once. An
+/// error would make the node treat its new snapshot as failed.
+#[test]
+fn purge_succeeds_during_another_purge() {
+    let snapshots = Snapshots::open(Arc::new(RacingDisk(before())), Path::new(DATA)).unwrap();
+    snapshots.purge(1, 20).unwrap();
+    assert_eq!(snapshots.list().unwrap(), [position(20, 2)]);
 }
 
 type Operation = fn(&Snapshots) -> Result<(), Error>;

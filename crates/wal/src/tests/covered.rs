@@ -1,5 +1,6 @@
 //! Startup drops corrupt or missing segments only if a snapshot covers their entries.
 
+use super::durability::unsync_name;
 use super::*;
 use crate::snapshot::{Meta, Snapshots};
 
@@ -22,9 +23,16 @@ fn log_with_snapshot(index: u64, is_local: bool, checkpoint_after: u64) -> (Memo
             wal.compact(raftkv_cluster::BOOTSTRAP).unwrap();
         }
     }
-    let meta = Meta { index, term: 2, is_local, ..Meta::bootstrap(&initial_members()) };
-    Snapshots::open(Arc::new(disk.clone()), "/data".as_ref()).unwrap().write(&meta, |_| Ok(())).unwrap();
+    write_snapshot(&disk, position(index, 2), is_local);
     (disk, model)
+}
+
+/// Writes a snapshot, and returns its path.
+fn write_snapshot(disk: &MemoryDisk, LogPosition { index, term }: LogPosition, is_local: bool) -> PathBuf {
+    let meta = Meta { index, term, is_local, ..Meta::bootstrap(&initial_members()) };
+    let snapshots = Snapshots::open(Arc::new(disk.clone()), "/data".as_ref()).unwrap();
+    snapshots.write(&meta, |out| out.write_all(&[7; 100])).unwrap();
+    snapshots.path(meta.position())
 }
 
 fn flip(disk: &MemoryDisk, id: u64) {
@@ -83,6 +91,39 @@ fn corrupt_or_uninstalled_snapshot_covers_nothing() {
         flip(&disk, 1);
         assert!(matches!(open(&disk), Err(Error::Corrupt { file, .. }) if file == segment_path(1)));
     }
+}
+
+#[test]
+fn snapshot_with_corrupt_data_covers_nothing() {
+    let (disk, _) = log_with_snapshot(2, true, LAST_INDEX);
+    let path = write_snapshot(&disk, position(20, 2), true);
+    let size_bytes = disk.size(&path).unwrap().unwrap();
+    disk.flip(&path, 8 * (size_bytes - 50));
+    flip(&disk, 1);
+    assert!(matches!(open(&disk), Err(Error::Corrupt { file, .. }) if file == segment_path(1)));
+}
+
+/// The newest snapshot proves that the log has lost entries, or belongs to another history. The
+/// start must then delete nothing, although an older snapshot covers the corrupt segment.
+#[test]
+fn log_that_contradicts_a_snapshot_is_kept() {
+    for newest in [position(LAST_INDEX + 1, 2), position(25, 3)] {
+        let (disk, _) = log_with_snapshot(20, true, LAST_INDEX);
+        write_snapshot(&disk, newest, true);
+        flip(&disk, 1);
+        assert!(matches!(open(&disk), Err(Error::Corrupt { file, .. }) if file == segment_path(1)), "{newest:?}");
+    }
+}
+
+#[test]
+fn covering_snapshot_survives_power_loss() {
+    let (disk, _) = log_with_snapshot(2, true, LAST_INDEX);
+    let path = write_snapshot(&disk, position(20, 2), true);
+    unsync_name(&disk, &path);
+    flip(&disk, 1);
+    open(&disk).unwrap();
+    disk.crash(&mut || false);
+    assert!(disk.content(&segment_path(1)).is_none() && disk.content(&path).is_some());
 }
 
 #[test]

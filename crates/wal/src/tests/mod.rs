@@ -5,6 +5,7 @@
 
 mod corruption;
 mod covered;
+mod durability;
 mod history;
 mod last_frame;
 mod reader;

@@ -44,6 +44,7 @@ fn reader_fails_only_for_compacted_segments() {
     let obsolete = wal.stats.frames.lock().segments_between(1, 40);
     wal.compact(position(40, 1)).unwrap();
     assert!(obsolete > 2 && (segments..=segments + 1).contains(&(wal.closed.len() as u64 + obsolete)));
-    assert!(wal.reader().read(2, position(59, 1)).is_err());
+    let error = wal.reader().read(2, position(59, 1)).unwrap_err().to_string();
+    assert!(error.contains("entry 2 is no longer in the log"), "{error}");
     assert_eq!(wal.reader().read(41, position(59, 1)).unwrap().len(), 19);
 }

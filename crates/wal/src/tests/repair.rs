@@ -240,6 +240,45 @@ fn retiring_replaces_a_recycled_spare() {
 }
 
 #[test]
+fn retired_segments_remain_until_a_compaction() {
+    let Running { mut wal, .. } = running();
+    wal.retire_segments().unwrap();
+    assert!(wal.has_retired_files());
+    wal.compact(position(5, 2)).unwrap();
+    assert!(!wal.has_retired_files());
+}
+
+/// A disk error prevents the new spare, but not the new segment.
+#[test]
+fn old_spare_counts_as_a_retired_file() {
+    let disk = MemoryDisk::new();
+    let mut wal = create(&disk).unwrap();
+    (2..30).for_each(|index| wal.append(&[append(2, index..index + 1)]).unwrap());
+    wal.compact(position(29, 2)).unwrap();
+
+    disk.fail_at(disk.operations());
+    wal.retire_segments().unwrap();
+    assert!(wal.closed.is_empty() && wal.has_retired_files());
+    wal.retire_segments().unwrap();
+    assert!(!wal.has_retired_files());
+}
+
+/// The only checkpoint is in a closed segment whose entries are all compacted or overwritten. On a
+/// full disk, no new segment can take over that checkpoint.
+#[test]
+fn retiring_on_a_full_disk_keeps_the_checkpoint() {
+    let Running { disk, mut wal, model, .. } = running();
+    wal.compact(position(5, 2)).unwrap();
+    let checkpoint_segment = wal.active.header.id;
+    while wal.active.header.id == checkpoint_segment {
+        wal.append(&[Append { hard_state: Some(model.hard_state.clone()), ..Append::default() }]).unwrap();
+    }
+    disk.set_capacity(Some(disk.used_bytes()));
+    wal.retire_segments().unwrap();
+    assert_eq!(Model::from(&open(&disk).unwrap().1), model.above(5));
+}
+
+#[test]
 fn log_continues_after_its_spare_is_lost() {
     let Running { disk, mut wal, .. } = running();
     wal.prepare_spare().unwrap();
