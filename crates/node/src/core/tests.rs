@@ -565,6 +565,45 @@ fn membership_commit_is_persisted_immediately() {
     assert_eq!(persist(&mut core).disk_writes.len(), 0, "the commit index is written once");
 }
 
+/// Returns an append from leader 2 that commits the removal of member `id`, as entry 2.
+fn committed_removal(id: u64) -> Message {
+    let mut single = ConfChangeSingle { node_id: id, ..Default::default() };
+    single.set_change_type(ConfChangeType::RemoveNode);
+    let change = ConfChangeV2 { changes: vec![single].into(), ..ConfChangeV2::default() };
+    let data = protobuf::Message::write_to_bytes(&change).unwrap().into();
+    let mut entry = Entry { index: 2, term: 2, data, ..Entry::default() };
+    entry.set_entry_type(raft::eraftpb::EntryType::EntryConfChangeV2);
+    let mut append = Message { from: 2, to: 1, term: 2, index: 1, log_term: 1, commit: 2, ..Message::default() };
+    append.set_msg_type(MessageType::MsgAppend);
+    append.entries.push(entry);
+    append
+}
+
+/// After a power cut, this member would otherwise wait for the vote of a member that has left.
+#[test]
+fn removal_is_confirmed_once_its_commit_is_durable() {
+    let mut core = new_core(&[1, 2, 3], &[]);
+    core.step(Message { commit: 1, ..committed_removal(3) });
+    settle(&mut core, &[]);
+    core.step(committed_removal(3));
+    let effects = core.handle_ready();
+    assert!(effects.changes.len() == 1 && !core.may_confirm_removals());
+    effects.disk_writes.iter().for_each(|write| core.persisted(write.number));
+    assert!(core.may_confirm_removals());
+}
+
+/// A restart would apply the removal, although the remaining voters may still need this member.
+#[test]
+fn own_removal_is_not_stored_as_committed() {
+    let mut core = new_core(&[1, 2], &[]);
+    core.step(Message { commit: 1, ..committed_removal(1) });
+    settle(&mut core, &[]);
+    core.step(committed_removal(1));
+    settle(&mut core, &[]);
+    assert_eq!(core.status().commit, 2);
+    assert_eq!(core.unwritten_hard_state().unwrap().commit, 1);
+}
+
 fn respond(core: &mut Core, from: u64, kind: MessageType, index: u64) {
     let mut message = Message { from, to: 1, term: core.status().term, index, ..Message::default() };
     message.set_msg_type(kind);
