@@ -2,7 +2,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
-use raft::eraftpb::{Entry, HardState};
+use raft::eraftpb::{Entry, HardState, MessageType};
 use raftkv_channels as channel;
 use raftkv_cluster::health::DiskSpace;
 use raftkv_cluster::{BOOTSTRAP, Member, PeerUrl};
@@ -12,11 +12,12 @@ use raftkv_wal::snapshot::Meta;
 use raftkv_wal::testing::MemoryDisk;
 use raftkv_wal::writer::WalEvent;
 
+use super::repair::Repair;
 use super::retention::{Growth, LogRetention};
 use super::taking::SnapshotAttempt;
 use super::*;
 use crate::core::{MemoryLog, Start, bootstrap};
-use crate::fixtures::{new_core, new_log, settle};
+use crate::fixtures::{append_write, new_core, new_log, settle};
 
 /// Returns the snapshotter of member `id`, whose last snapshot has this index and size.
 fn new_snapshotter(id: u64, index: u64, file_bytes: u64) -> Snapshotter {
@@ -62,6 +63,37 @@ fn leader() -> Core {
     settle(&mut core, &[2]);
     assert!(core.is_leader());
     core
+}
+
+/// Returns a follower that has accepted a snapshot of entry 100, whose record in the WAL is not
+/// durable yet.
+fn installing_follower() -> Core {
+    let mut core = leader();
+    let mut message = Message { from: 2, to: 1, term: 3, ..Message::default() };
+    message.set_msg_type(MessageType::MsgSnapshot);
+    message.mut_snapshot().set_metadata(metadata(&Meta { term: 3, ..meta_at(100) }));
+    core.step(message);
+    core.handle_ready();
+    assert!(core.is_restoring());
+    core
+}
+
+/// Returns a snapshotter with the snapshot files of entry 20 and of entry `newest`.
+fn snapshotter_with_files(newest: u64) -> Snapshotter {
+    let snapshotter = new_snapshotter(1, newest, 0);
+    for index in [20, newest] {
+        snapshotter.tasks.files.write(&meta_at(index), |_| Ok(())).unwrap();
+    }
+    snapshotter
+}
+
+fn file_indexes(snapshotter: &Snapshotter) -> Vec<u64> {
+    snapshotter.tasks.files.list().unwrap().iter().map(|file| file.index).collect()
+}
+
+/// Returns the usage of a disk that has no space for both a snapshot and a segment.
+fn short_of_space() -> Usage {
+    Usage { disk: DiskSpace { free_bytes: 499, needed_bytes: 500, ..DiskSpace::default() }.into(), ..Usage::default() }
 }
 
 /// Returns the index after which the log of [`leader`] begins, once it is trimmed at this tick. The
@@ -258,6 +290,95 @@ async fn erasure_keeps_entries_for_a_reachable_follower() {
     }
 }
 
+/// Runs an erasure to its end, and returns whether it is complete. The newest snapshot must be that
+/// of entry 72, the last one in the log of `core`.
+async fn erase(snapshotter: &mut Snapshotter, core: &mut Core, table: &PeerTable, wal: &DurableLog) -> bool {
+    let members = Members::new(MemberId(1), &meta_at(1), BTreeMap::new(), false);
+    let (reply, is_complete) = oneshot::channel();
+    snapshotter.eraser.request(reply);
+    for now in 0..=100 {
+        snapshotter.advance_erasure(core, &members, table, wal, 72, Tick(now));
+    }
+    while let Some(finished) = snapshotter.done().await {
+        if let Finished::Erased(is_deleted) = finished.unwrap() {
+            snapshotter.eraser.finish(is_deleted.unwrap());
+        }
+    }
+    is_complete.await.unwrap()
+}
+
+/// Returns a log whose writer runs in a task.
+fn running_log() -> DurableLog {
+    let (wal, disk) = new_log(16 << 10, 100);
+    tokio::spawn(disk.run());
+    wal
+}
+
+/// The WAL has no old file left. But the leader still holds old entries for member 3, and would
+/// also send them to a new member.
+#[tokio::test]
+async fn erasure_is_incomplete_while_entries_are_kept() {
+    let (wal, mut core, mut table) = (running_log(), leader(), PeerTable::new(MemberId(1), 10));
+    table.note_message(MemberId(3), Tick(0));
+    let mut snapshotter = new_snapshotter(1, 72, 0);
+    snapshotter.shrink_memory(&mut core, 72);
+    assert!(!erase(&mut snapshotter, &mut core, &table, &wal).await);
+    assert_eq!((core.log_start().index, core.memory_start().index), (1, 70));
+}
+
+/// Returns a peer table in which no follower is reachable.
+fn without_followers() -> PeerTable {
+    PeerTable::new(MemberId(1), 10)
+}
+
+/// A new segment would take the space that the snapshot needs, so the old entries stay in the WAL.
+#[tokio::test]
+async fn erasure_is_incomplete_if_space_is_short() {
+    let (wal, mut core, table) = (running_log(), leader(), without_followers());
+    let mut snapshotter = new_snapshotter(1, 72, 0);
+    for (usage, is_complete) in [(short_of_space(), false), (Usage::default(), true)] {
+        snapshotter.usage = Arc::new(usage);
+        assert_eq!(erase(&mut snapshotter, &mut core, &table, &wal).await, is_complete);
+    }
+}
+
+/// The newest snapshot may be corrupt, and a restart then needs the older one.
+#[tokio::test]
+async fn erasure_during_a_repair_keeps_all_snapshots() {
+    let (wal, mut core) = (running_log(), leader());
+    let mut snapshotter = snapshotter_with_files(72);
+    snapshotter.local.repair.begin(&core, &wal);
+    assert!(!erase(&mut snapshotter, &mut core, &without_followers(), &wal).await);
+    assert_eq!(file_indexes(&snapshotter), [20, 72]);
+}
+
+/// The installation replaces the log anyway. Meanwhile, the erasure could only time out.
+#[tokio::test]
+async fn erasure_waits_for_a_slow_installation() {
+    let members = Members::new(MemberId(1), &meta_at(1), BTreeMap::new(), false);
+    let ((wal, _disk), mut core) = (new_log(16 << 10, 100), installing_follower());
+    let mut snapshotter = new_snapshotter(1, 72, 0);
+    snapshotter.eraser.request(oneshot::channel().0);
+    for now in 0..200 {
+        snapshotter.advance_erasure(&mut core, &members, &without_followers(), &wal, 72, Tick(now));
+    }
+    assert_eq!(snapshotter.tasks.count(), 0);
+}
+
+/// A new leader has truncated the entries that blocked the last erasure.
+#[test]
+fn erasure_is_accepted_after_a_truncation() {
+    let (wal, _disk) = new_log(16 << 10, 100);
+    let Snapshotter { local, mut eraser, .. } = new_snapshotter(1, 1, 0);
+    eraser.request(oneshot::channel().0);
+    eraser.start_if_due(&local, &wal, true, 30, 20, Tick(0));
+    eraser.finish(false);
+    let (reply, mut is_complete) = oneshot::channel();
+    eraser.request(reply);
+    eraser.start_if_due(&local, &wal, true, 21, 21, Tick(200));
+    assert!(is_complete.try_recv().is_err(), "the erasure is running");
+}
+
 /// A deposed leader began to send its state before the deletion.
 #[tokio::test]
 async fn erasure_is_incomplete_during_a_transfer() {
@@ -315,4 +436,104 @@ async fn snapshot_is_not_opened_during_a_removal() {
         assert!(snapshotter.done().await.is_none());
         snapshotter.receiver.on_removed();
     }
+}
+
+/// The unused file may have the same name as the new snapshot.
+#[tokio::test]
+async fn snapshot_is_not_taken_during_a_removal() {
+    let ((wal, _disk), core) = (new_log(16 << 10, 100), leader());
+    let mut snapshotter = new_snapshotter(1, 1, 0);
+    snapshotter.receiver.note_overtaken(meta_at(72).position());
+    snapshotter.drop_unused(&core);
+    snapshotter.request(72, oneshot::channel().0);
+    assert_eq!(next_start(&mut snapshotter, &core, &wal, 0), None);
+    snapshotter.receiver.on_removed();
+    assert_eq!(next_start(&mut snapshotter, &core, &wal, 200), Some(200));
+}
+
+/// Raft has already dropped the published entry, whose term and hash the snapshot needs.
+#[tokio::test]
+async fn snapshot_is_not_taken_during_an_installation() {
+    let (wal, _disk) = new_log(16 << 10, 100);
+    let mut snapshotter = new_snapshotter(1, 1, 0);
+    snapshotter.request(72, oneshot::channel().0);
+    assert_eq!(next_start(&mut snapshotter, &installing_follower(), &wal, 0), None);
+}
+
+/// The log that the snapshot belongs to is being replaced.
+#[test]
+fn snapshot_ending_during_installation_is_unused() {
+    let (wal, _disk) = new_log(16 << 10, 100);
+    let mut snapshotter = new_snapshotter(1, 30, 0);
+    snapshotter.local.running = Some(SnapshotAttempt::default());
+    let taken = Taken { position: meta_at(72).position(), size_bytes: 100 };
+    snapshotter.on_taken(Ok(taken), &installing_follower(), &wal, Tick(0));
+    let status = snapshotter.local.status();
+    assert_eq!((status.index, status.log_from), (30, 2));
+}
+
+/// The service aborts the snapshot to free the old state. A recorded failure would block erasures.
+#[test]
+fn aborting_an_overtaken_snapshot_is_no_failure() {
+    let ((wal, _disk), core) = (new_log(16 << 10, 100), new_core(&[1], &[]));
+    let mut snapshotter = new_snapshotter(1, 1, 0);
+    snapshotter.local.running = Some(SnapshotAttempt::default());
+    snapshotter.local.on_installed(meta_at(30).position(), 100, &core);
+    let aborted = wal::Error::SnapshotData(io::ErrorKind::ConnectionAborted.into());
+    snapshotter.on_taken(Err(aborted), &core, &wal, Tick(0));
+    assert_eq!(snapshotter.local.status().error, None);
+}
+
+/// The leader must not offer its followers entries that neither memory nor the WAL holds.
+#[test]
+fn entries_dropped_on_a_full_disk_leave_the_log() {
+    let ((mut wal, _disk), mut core) = (new_log(16 << 10, 100), leader());
+    wal.on_event(WalEvent::FreeSpace(FreeSpace::Full), &mut core).unwrap();
+    let mut snapshotter = new_snapshotter(1, 1, 0);
+    snapshotter.local.running = Some(SnapshotAttempt::default());
+    snapshotter.on_taken(Ok(Taken { position: meta_at(72).position(), size_bytes: 100 }), &core, &wal, Tick(0));
+    snapshotter.shrink_memory(&mut core, 72);
+    assert_eq!((core.log_start().index, core.memory_start().index), (70, 70));
+}
+
+/// The newest snapshot may be corrupt, and a restart then needs the older one.
+#[tokio::test]
+async fn repair_keeps_older_snapshot_if_space_is_short() {
+    let members = Members::new(MemberId(1), &meta_at(1), BTreeMap::new(), false);
+    let ((wal, _disk), mut core) = (new_log(16 << 10, 100), leader());
+    let mut snapshotter = snapshotter_with_files(30);
+    snapshotter.local.repair.begin(&core, &wal);
+    snapshotter.usage = Arc::new(short_of_space());
+    snapshotter.trim_log(&mut core, &members, &without_followers(), &wal, Tick(0));
+    snapshotter.done().await;
+    assert_eq!(file_indexes(&snapshotter), [20, 30]);
+}
+
+/// The verifier reports the bad file again until it is gone. That must not postpone the repair.
+#[test]
+fn repair_ends_with_the_last_entry_of_old_files() {
+    let ((wal, _disk), mut core) = (new_log(16 << 10, 100), leader());
+    let mut repair = Repair::NotNeeded;
+    repair.begin(&core, &wal);
+    append_write(&mut core);
+    repair.begin(&core, &wal);
+    assert_eq!([71, 72].map(|index| repair.is_completed_by(index, &core)), [false, true]);
+}
+
+/// The log ended at entry 80 when the repair began, and a new leader has truncated it since.
+#[test]
+fn repair_needs_no_truncated_entry() {
+    let repair = Repair::Pending { last_index: 80 };
+    assert!(repair.is_completed_by(72, &leader()));
+    assert!(!repair.is_completed_by(BOOTSTRAP.index, &new_core(&[1, 2, 3], &[])), "there is no state to write");
+}
+
+/// The verifier would report the file that the repair is replacing, and start another repair.
+#[test]
+fn snapshot_is_not_verified_while_it_is_replaced() {
+    let Snapshotter { mut local, .. } = new_snapshotter(1, 30, 0);
+    local.running = Some(SnapshotAttempt::default());
+    assert_eq!(local.snapshot_to_verify(), Some(meta_at(30).position()));
+    local.repair = Repair::Pending { last_index: 30 };
+    assert_eq!(local.snapshot_to_verify(), None);
 }

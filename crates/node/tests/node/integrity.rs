@@ -195,6 +195,19 @@ async fn lost_entries_stop_member_unless_logs_differ() {
     }
 }
 
+/// Until the comparison ends, the log may be the only copy of acknowledged writes.
+#[tokio::test(start_paused = true)]
+async fn member_with_lost_entries_installs_no_snapshot() {
+    let node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy::default());
+    let mut leader = reveal_loss(&node).await;
+    while leader.last() < 9 {
+        leader.append(Bytes::new(), Bytes::new());
+    }
+    leader.send_snapshot(&node.disk, &Counter::default());
+    sleep(2 * TICK).await;
+    assert_eq!(node.status().await.commit, 3);
+}
+
 #[tokio::test(start_paused = true)]
 async fn shutdown_does_not_forget_lost_entries() {
     let node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy::default());
@@ -322,6 +335,23 @@ async fn failing_repair_backs_off_and_lowers_the_rank() {
     node.disk.set_capacity(None);
     sleep(200 * TICK).await;
     assert_eq!(node.findings().await, [(1, File, false)]);
+}
+
+/// The newest snapshot is corrupt, so a restart needs the older one until a new one is durable.
+#[tokio::test(start_paused = true)]
+async fn failing_repair_keeps_the_older_snapshot() {
+    let node = TestNode::start(&MemoryDisk::new(), 1, SnapshotPolicy { writes: 10, ..SnapshotPolicy::default() });
+    node.lead().await;
+    node.write_up_to(21).await;
+    // The disk has room for a copy of the corrupt file, but not for a snapshot of the larger state.
+    node.handle.write(format!("keep {}", "x".repeat(10_000)).into()).await.unwrap();
+    node.disk.set_capacity(Some(node.disk.used_bytes() + 10_000));
+    let dir = Path::new("/data/snap");
+    node.disk.flip(&dir.join(node.disk.list(dir).unwrap().into_iter().max().unwrap()), 200);
+    node.handle.verify().await.unwrap();
+    sleep(15 * TICK).await;
+    assert!(node.status().await.snapshot.error.is_some());
+    assert_eq!(node.snapshot_indexes(), [11, 21]);
 }
 
 #[tokio::test(start_paused = true)]

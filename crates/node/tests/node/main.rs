@@ -7,6 +7,7 @@ mod admission;
 mod after_failure;
 mod catch_up;
 mod changes;
+mod erasure;
 mod first_start;
 mod integrity;
 mod leader;

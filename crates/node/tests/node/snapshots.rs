@@ -10,6 +10,23 @@ fn policy(writes: u64) -> SnapshotPolicy {
     SnapshotPolicy { writes, ..SnapshotPolicy::default() }
 }
 
+impl TestNode {
+    fn snapshot_files(&self) -> Snapshots {
+        Snapshots::open_read_only(Arc::new(self.disk.clone()), "/data".as_ref())
+    }
+
+    /// Returns the index of each snapshot file.
+    pub fn snapshot_indexes(&self) -> Vec<u64> {
+        self.snapshot_files().list().unwrap().iter().map(|file| file.index).collect()
+    }
+
+    /// Stores a snapshot of entry 1000 as the transport does, but does not tell the node.
+    pub fn store_uninstalled_snapshot(&self) {
+        let meta = Meta { index: 1000, term: 9, ..Meta::bootstrap(&[member(1)]) };
+        self.snapshot_files().write(&meta, |_| Ok(())).unwrap();
+    }
+}
+
 /// All writes since the last snapshot count, across restarts. Entry 1 is the bootstrap entry.
 #[tokio::test(start_paused = true)]
 async fn restart_neither_takes_nor_delays_snapshot() {
@@ -430,6 +447,107 @@ async fn overtaken_snapshot_is_removed() {
     sleep(9 * TICK).await;
     let files = Snapshots::open(Arc::new(node.disk.clone()), "/data".as_ref()).unwrap().list().unwrap();
     assert_eq!(Vec::from_iter(files.iter().map(|file| file.index)), [leader.last()]);
+}
+
+/// A restart cannot use a snapshot that is not installed, so it must not count as the one to keep.
+#[tokio::test(start_paused = true)]
+async fn uninstalled_snapshot_displaces_no_other() {
+    let node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy { files: 1, ..policy(10) });
+    node.store_uninstalled_snapshot();
+    let mut leader = Leader::of(&node);
+    for counter in 0..10 {
+        leader.write(&[(RequestId { node: MemberId(2), boot: 1, counter }, Bytes::from_static(b"x"))]);
+    }
+    leader.commit();
+    sleep(TICK).await;
+    assert_eq!(node.snapshot_indexes(), [leader.last(), 1000], "after the member's own snapshot");
+
+    leader.append(Bytes::new(), Bytes::new());
+    leader.send_snapshot(&node.disk, &Counter::default());
+    sleep(TICK).await;
+    assert_eq!(node.snapshot_indexes(), [leader.last(), 1000], "after an installation");
+}
+
+/// A delayed transfer ends just after a newer one, whose record in the WAL is not durable yet.
+#[tokio::test(start_paused = true)]
+async fn snapshot_during_an_installation_is_dropped() {
+    let node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy::default());
+    for index in [20, 10] {
+        let mut leader = Leader::of(&node);
+        while leader.last() < index {
+            leader.append(Bytes::new(), Bytes::new());
+        }
+        leader.send_snapshot(&node.disk, &Counter { count: index, ..Counter::default() });
+    }
+    sleep(TICK).await;
+    assert_eq!((node.snapshot_indexes(), node.handle.read_stale(|state| state.count)), (vec![20], 20));
+}
+
+/// The operator has put an older copy of the WAL back. Only the snapshot reveals the lost entries.
+#[tokio::test(start_paused = true)]
+async fn own_snapshot_reveals_an_outdated_log() {
+    let node = TestNode::start(&MemoryDisk::new(), 1, policy(10));
+    node.lead().await;
+    let older_files = node.disk.files();
+    node.write_up_to(11).await;
+    let disk = node.disk.fork();
+    for (path, content) in older_files {
+        disk.set_content(&path, content);
+    }
+    let data_dir = data_dir(&disk, policy(10), &Arc::default());
+    let error = data_dir.recover::<Counter>(data_dir.identity().unwrap().unwrap(), 1).err().unwrap();
+    assert!(format!("{error:?}").contains("LogBehindSnapshot"), "{error:?}");
+}
+
+/// The follower sends no message during a long transfer. Without the entries after the snapshot, it
+/// would need another one.
+#[tokio::test(start_paused = true)]
+async fn leader_keeps_entries_during_a_long_transfer() {
+    let node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy { log_bytes: 800, ..policy(10) });
+    node.lead().await;
+    node.write_up_to(31).await;
+    node.others.state().without_log.insert(4, 1);
+    node.others.state().transfer_time = 300 * TICK;
+    node.handle.reconfigure(ClusterChange::Add(member(4))).await.unwrap();
+    node.write_up_to(node.status().await.commit + 1).await;
+    let (_, sent_index) = node.others.state().snapshots[0];
+
+    node.others.state().up.remove(&4);
+    sleep(150 * TICK).await;
+    node.write_up_to(sent_index + 30).await;
+    let snapshot = node.status().await.snapshot;
+    assert!(snapshot.index > sent_index + 10 && snapshot.log_from <= sent_index + 1, "{snapshot:?}");
+}
+
+/// The leader asks for a copy of the state while the service is busy, and is deposed meanwhile.
+#[tokio::test(start_paused = true)]
+async fn deposed_leader_sends_no_snapshot() {
+    let node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy { log_bytes: 800, ..policy(10) });
+    node.lead().await;
+    node.write_up_to(31).await;
+    node.others.state().without_log.insert(4, 1);
+    node.handle.reconfigure(ClusterChange::Add(member(4))).await.unwrap();
+    node.write_up_to(node.status().await.commit + 1).await;
+    assert_eq!(node.others.state().snapshots.len(), 1, "the first transfer has failed");
+
+    blocking::in_place_with_delay(|| 15 * TICK);
+    node.propose_channel.try_send(write_request(LONG_COMMAND, oneshot::channel().0)).unwrap();
+    sleep(10 * TICK).await;
+    let mut leader = Leader::of(&node);
+    leader.term = node.status().await.term + 1;
+    leader.send_heartbeat();
+    sleep(50 * TICK).await;
+    assert_eq!(node.others.state().snapshots.len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_append_stops_the_node_with_its_error() {
+    let node = TestNode::start(&MemoryDisk::new(), 1, SnapshotPolicy::default());
+    node.lead().await;
+    node.disk.fail_at(node.disk.operations() + 1);
+    node.handle.write(Bytes::from_static(b"x")).await.unwrap_err();
+    let stopped = timeout(TICK, node.node).await.unwrap().unwrap().unwrap_err();
+    assert!(format!("{stopped:?}").contains("input/output error"), "{stopped:?}");
 }
 
 /// The first requests time out during the load. The next ones wait for its end, and succeed.
