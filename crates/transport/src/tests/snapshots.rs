@@ -515,6 +515,8 @@ async fn snapshot_is_delivered_after_sender_disconnects() {
     one.set_peers(vec![]);
     assert_eq!(sent(&mut one).await, (2, false));
     one.close().await;
+    let available = two.transport.supervisor.shared.snapshots_receiving.available_permits();
+    assert_eq!(available, 1, "the file still counts toward the limit of two transfers");
     files.finishing.open();
     assert_eq!(received(&mut two).await, snapshot(1, 2));
 }
@@ -532,6 +534,8 @@ async fn invalid_snapshot_request_is_rejected() {
     let body = |message: &Message| -> Bytes { [&frame(1, 1, message)[..], &file].concat().into() };
     let mut with_data = snapshot(2, 1);
     with_data.mut_snapshot().data = vec![1].into();
+    let mut append = snapshot(6, 1);
+    append.set_msg_type(MessageType::MsgAppend);
     // The length of a frame of 128 KiB.
     let long = vec![0x80, 0x80, 0x08];
     for (sender, to, body, status, code) in [
@@ -544,6 +548,8 @@ async fn invalid_snapshot_request_is_rejected() {
         (&identity(2, &dead), 1, body(&snapshot(2, 1)), 400, "malformed"),
         (&identity(4, &dead), 1, frame(1, 1, &snapshot(4, 1)).slice(..10), 400, "malformed"),
         (&identity(4, &dead), 1, body(&Message { from: 4, ..with_data }), 400, "malformed"),
+        (&identity(6, &dead), 1, body(&append), 400, "malformed"),
+        (&identity(7, &dead), 1, body(&message(7, 1, MessageType::MsgSnapshot, 0)), 400, "malformed"),
         (&identity(2, &dead), 1, Bytes::from([long, vec![0; 200_000]].concat()), 413, "too-large"),
     ] {
         let response = call(&one.url, sender.request(Method::POST, SNAPSHOT, MemberId(to), body)).await;
@@ -555,17 +561,36 @@ async fn invalid_snapshot_request_is_rejected() {
     assert_eq!(received(&mut one).await, snapshot(5, 1));
 }
 
+/// The sender checks its own state after a rejection for corruption. A lost connection is no reason
+/// for that.
+#[tokio::test]
+async fn truncated_request_is_not_reported_as_corrupt() {
+    let files = Files::new(100);
+    let (listener, url) = listen();
+    let one = Node::start_with(1, 1, listener, &url, vec![], Arc::new(SharedFiles(files.clone())));
+    let mut stream = begin_request(&one, "Content-Length: 1000").await;
+    stream.write_all(&[&frame(1, 1, &snapshot(2, 1))[..], &bytes_at(0, 50)].concat()).await.unwrap();
+    one.until("the start of the file", |_| !files.has_no_received_file()).await;
+    stream.shutdown().await.unwrap();
+    one.until("the rejection", |one| one.rejected_total("malformed") + one.rejected_total("snapshot-corrupt") > 0)
+        .await;
+    assert_eq!(one.rejected_total("snapshot-corrupt"), 0);
+}
+
+/// Sends the head of a snapshot request from member 2. `length` is the header with the body's size.
+async fn begin_request(node: &Node, length: &str) -> TcpStream {
+    let request = identity(2, &dead_url()).request(Method::POST, SNAPSHOT, MemberId(1), Bytes::new());
+    let headers = request.headers().iter();
+    let headers: String = headers.map(|(name, value)| format!("{name}: {}\r\n", value.to_str().unwrap())).collect();
+    let mut stream = TcpStream::connect(node.url.authority()).await.unwrap();
+    stream.write_all(format!("POST {SNAPSHOT} HTTP/1.1\r\n{headers}{length}\r\n\r\n").as_bytes()).await.unwrap();
+    stream
+}
+
 #[tokio::test]
 async fn third_incoming_snapshot_is_rejected() {
     let one = Node::alone(1);
-    let begin = async |length: &str| {
-        let request = identity(2, &dead_url()).request(Method::POST, SNAPSHOT, MemberId(1), Bytes::new());
-        let headers = request.headers().iter();
-        let headers: String = headers.map(|(name, value)| format!("{name}: {}\r\n", value.to_str().unwrap())).collect();
-        let mut stream = TcpStream::connect(one.url.authority()).await.unwrap();
-        stream.write_all(format!("POST {SNAPSHOT} HTTP/1.1\r\n{headers}{length}\r\n\r\n").as_bytes()).await.unwrap();
-        stream
-    };
+    let begin = async |length| begin_request(&one, length).await;
     let status = async |mut stream: TcpStream| {
         let mut line = [0; 12];
         timeout(DEADLINE, stream.read_exact(&mut line)).await.unwrap().unwrap();
