@@ -1,6 +1,7 @@
 //! The operations of a session, as a front end calls them.
 
 mod after_failure;
+mod erasure;
 mod loading;
 
 use std::time::Duration;
