@@ -219,3 +219,6 @@ impl ReachedMember {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;
