@@ -45,8 +45,9 @@ impl Interpreter {
             Some(state) => state,
             None => LuaState::new()?,
         };
-        // A limit can interrupt the library anywhere, so `?` drops the state in that case. The
-        // script's own error is in `result`, and keeps the state.
+        // An exceeded limit can interrupt the library anywhere and leave the Lua state
+        // inconsistent, so `?` drops the state. An error that the script itself raises is in
+        // `result` instead, and the state is then reused.
         let result = state.run(script, keys, arguments, limits, call)?;
         if state.lua.used_memory() > state.idle_bytes + GARBAGE_BYTES_MAX {
             state.lua.gc_collect()?;
@@ -71,8 +72,8 @@ impl LuaState {
     fn new() -> mlua::Result<Self> {
         let lua = Lua::new_with(StdLib::STRING | StdLib::TABLE | StdLib::MATH, LuaOptions::new())?;
         let (globals, entry) = library::load(&lua)?;
-        // mlua panics if the memory limit keeps its stack of references from growing. The stack
-        // never shrinks, so grow it now.
+        // mlua keeps Rust's references to Lua values on a stack, and panics if the memory limit
+        // keeps that stack from growing. The stack never shrinks, so grow it now.
         drop(Vec::from_iter((0..REFERENCES_MAX).map(|_| lua.globals())));
         lua.gc_collect()?;
         lua.set_global_hook(HookTriggers::new().every_nth_instruction(HOOK_INSTRUCTIONS), |lua, _| {

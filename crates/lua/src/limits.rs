@@ -67,9 +67,9 @@ pub fn check_deadline(lua: &Lua) -> Result<()> {
 /// The limit on Lua's heap does not bound a copy: a table can refer to one large string a million
 /// times.
 ///
-/// Each limit starts at `ScriptLimits::memory_bytes`. A run has one for all its commands, and one
-/// for its reply. A third is stored in the Lua state and never decreases: it is the amount with
-/// which each call of `cjson.encode` starts.
+/// A run has three such limits, and each starts at `ScriptLimits::memory_bytes`. The first covers
+/// the arguments of all commands, and the second covers the reply. The third is stored in the Lua
+/// state, and each call of `cjson.encode` starts with a fresh copy of it.
 #[derive(Clone, Copy)]
 pub struct OutputLimit(pub usize);
 

@@ -23,8 +23,9 @@ pub fn argument(number: f64) -> String {
         return format!("{sign}{}", if number.is_nan() { "nan" } else { "inf" });
     }
     let decimal = Decimal::parse(&format!("{number:e}"));
-    // The digits after the decimal point. A negative number counts the trailing zeros of an
-    // integer. The thresholds are those at which Redis switches to scientific notation.
+    // `places` counts the digits after the decimal point. It is negative for an integer with
+    // trailing zeros: -2 for 1500. The thresholds are those at which Redis switches to scientific
+    // notation.
     let places = decimal.digits.len() as i32 - 1 - decimal.exponent;
     let is_plain = if places <= 0 { places > -8 } else { places < 7 || decimal.exponent.abs() < 4 };
     if is_plain { decimal.plain() } else { decimal.scientific(1) }

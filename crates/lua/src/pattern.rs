@@ -17,8 +17,9 @@ const STEPS_PER_CHECK: usize = 10_000;
 
 /// Finds the first match of `pattern` after `offset` bytes of `subject`.
 ///
-/// Returns its first and last position and its captures, or `nil`, or `false` and a message if the
-/// pattern is malformed. Positions start at 1. With `is_plain`, the pattern is literal text.
+/// Returns the first and last position of the match, followed by its captures. Returns `nil` if
+/// there is no match, or `false` and a message if the pattern is malformed. Positions start at 1.
+/// With `is_plain`, the pattern is literal text.
 pub fn search(
     lua: &Lua,
     (subject, pattern, offset, is_plain): (LuaString, LuaString, usize, bool),
@@ -208,7 +209,7 @@ impl Matcher<'_> {
         }
     }
 
-    /// Splits a pattern that is not empty after its first character class.
+    /// Splits a non-empty pattern into its first character class and the rest.
     fn split_class<'p>(&mut self, pattern: &'p [u8]) -> Result<(&'p [u8], &'p [u8]), LibraryError> {
         let length = match pattern {
             [b'%'] => return Err(LibraryError::Invalid("malformed pattern (ends with '%')")),

@@ -126,7 +126,7 @@ impl Lexer<'_> {
             None | Some(0) => Ok(JsonToken::End),
             Some(byte @ (b'[' | b']' | b'{' | b'}' | b',' | b':')) => {
                 self.end = self.start + 1;
-                // One check for each element of an array or object is enough.
+                // Checking the deadline once per element of an array or object is enough.
                 if *byte == b',' {
                     check_deadline(self.lua)?;
                 }
@@ -147,7 +147,8 @@ impl Lexer<'_> {
         Ok((name, self.next()?))
     }
 
-    /// Reads a quoted string. `start` advances meanwhile, so that it points to an invalid escape.
+    /// Reads a quoted string. `start` advances through the string, so that an error reports the
+    /// offset of the invalid escape.
     fn string(&mut self) -> Result<JsonToken, LibraryError> {
         let quote = self.start;
         let mut unescaped = Vec::new();

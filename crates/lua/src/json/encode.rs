@@ -27,7 +27,7 @@ pub fn encode(lua: &Lua, value: Value) -> Result<Vec<u8>, LibraryError> {
 struct JsonEncoder<'a> {
     lua: &'a Lua,
     text: Vec<u8>,
-    /// Covers the text, and the keys of the open tables.
+    /// Limits the memory for `text` and for the copied keys of the open tables.
     budget: OutputLimit,
     open: Vec<(Table, RemainingKeys)>,
 }

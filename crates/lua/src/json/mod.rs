@@ -1,8 +1,8 @@
 //! `cjson.encode` and `cjson.decode`, with the default settings of Redis.
 //!
-//! A JSON library would reject what `cjson` accepts, such as strings that are not UTF-8. Both
-//! directions keep their open tables in a list instead of recursing, because a script can call them
-//! when little of the thread's stack is left.
+//! A JSON library would reject input that `cjson` accepts, such as strings that are not UTF-8. The
+//! encoder and the decoder keep their unfinished tables in a list instead of recursing, because a
+//! script can call them when little of the thread's stack is left.
 
 mod decode;
 mod encode;

@@ -44,7 +44,8 @@ pub fn load(lua: &Lua) -> Result<(Table, Function)> {
     lua.load(include_str!("redis.lua")).set_name("=redis").call((globals, host))
 }
 
-/// Returns the line of the script that called the library, if its frame is near the top.
+/// Returns the script's line number at its call into the library. Only the top 15 stack frames are
+/// searched.
 fn script_line(lua: &Lua) -> Option<usize> {
     for level in 1..16 {
         let line = lua.inspect_stack(level, |frame| {

@@ -79,8 +79,9 @@ impl Cgroup {
 
     /// Returns the usage without the page cache, or `None` if a sandbox does not report it.
     ///
-    /// It adds up the statistics. Subtracting the cache from `memory.current` would mix two
-    /// moments, between which the member may have deleted a large file.
+    /// The usage is a sum of fields from one read of `memory.stat`. Subtracting the cache from
+    /// `memory.current` would take two reads. If the member deleted a large file between those
+    /// reads, the result would be wrong.
     pub fn counters(&self) -> Option<Counters> {
         let text = fs::read_to_string(self.dir.join("memory.stat")).ok()?;
         let get = |name: &str| {

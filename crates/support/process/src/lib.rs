@@ -1,4 +1,5 @@
-//! What the server and the commands need from the operating system about their own process.
+//! Operating system support for the current process: memory limits and usage, the limit on open
+//! files, signals, and cleanup after a kill.
 
 // Skip this crate on Windows. Its compile errors would bury the explanation from the
 // `compile_error!` in crates/support/tls/src/lib.rs.

@@ -28,7 +28,7 @@ pub const ROOT: &str = "root";
 const DAY: Duration = Duration::from_secs(24 * 3600);
 const USER_LIFETIME: Duration = DAY.saturating_mul(365);
 const SERVER_LIFETIME: Duration = DAY.saturating_mul(90);
-/// A certificate is valid from this long before it was issued, for machines whose clock is behind.
+/// Certificates are backdated by this much, so that machines whose clock is behind accept them.
 const BACKDATING: Duration = DAY;
 
 /// Whom a CA vouches for. Separate CAs keep clients off the peer port.

@@ -29,8 +29,8 @@ const SYSTEM_BUNDLES: [&str; 4] = [
 /// Whom a client trusts, and how it identifies itself. The default trusts the system's CAs.
 #[derive(Debug, Clone, Default)]
 pub struct ClientSettings {
-    /// Trusts the client CAs of these secrets. Without `identity`, the client logs in as `root`.
-    /// This needs the feature `secret`.
+    /// Trusts the CAs that are derived from these secrets and sign the certificates of client
+    /// ports. Without `identity`, the client logs in as `root`. This needs the feature `secret`.
     pub secrets: Option<Secrets>,
     /// Trusts the CAs in this PEM file.
     pub ca: Option<PathBuf>,

@@ -75,7 +75,8 @@ struct ForClients {
 struct ForPeers {
     /// The peer handshake at the client port.
     accept: Arc<ServerConfig>,
-    /// The handshake at the peer port. It leaves the hosts to [`MemberCredentials::check_hosts`].
+    /// The handshake at the peer port. It does not check the certificate's host names, which
+    /// [`MemberCredentials::check_hosts`] does afterwards.
     accept_any_host: Arc<ServerConfig>,
     dial: Arc<ClientConfig>,
     verifier: Arc<PeerVerifier>,
@@ -95,11 +96,13 @@ impl MemberCredentials {
             verifier(authorities, policy.requires_certificate)?
         };
         let http = server_config(&own, chain.clone(), policy.provider(), ALL_VERSIONS, &[b"h2", b"http/1.1"])?;
-        // A browser offers only HTTP, so a web page cannot use its certificate at the Redis port.
+        // A browser offers only HTTP in ALPN, so its handshake at the Redis port fails. A web page
+        // therefore cannot use the browser's client certificate there.
         let redis = server_config(&own, chain.clone(), policy.provider(), ALL_VERSIONS, &[b"redis"])?;
         self.record_expiry("server", &own.cert);
         self.record_expiry("client-ca", authorities);
-        // The peer handshake would bypass the CAs of required client certificates.
+        // If client certificates are required, they must come from the client CAs. The peer
+        // handshake trusts the peer CA instead, and would bypass that rule.
         let allows_members = !policy.requires_certificate && !policy.excludes_members;
         self.clients = Some(ForClients { http, redis, allows_members, chain });
         Ok(())

@@ -25,7 +25,7 @@ struct Annotated {
     source: io::Error,
 }
 
-/// Gives a TLS failure on a connection to `remote` its explanation. Other errors stay as they are.
+/// Adds an explanation to a TLS failure on a connection to `remote`. Other errors are unchanged.
 pub fn annotate(source: io::Error, remote: Remote) -> io::Error {
     let Some(message) = find(&source).map(|error| describe(error, Some(remote))) else { return source };
     io::Error::new(source.kind(), Annotated { message, source })

@@ -160,11 +160,11 @@ impl From<NotAMember> for Error {
 
 /// Verifies the other member's certificate, as the server and as the client of a connection.
 ///
-/// The dialed host plays no part: it may come from a URL that an unauthenticated client has
-/// claimed.
+/// The certificate is not matched against the dialed host, because that host may come from a URL
+/// that an unauthenticated client has supplied.
 #[derive(Debug)]
 pub struct PeerVerifier {
-    /// Checks the CA, the dates and the usage for clients.
+    /// Checks the CA, the validity period, and that the certificate allows client authentication.
     pub chain: Arc<dyn ClientCertVerifier>,
     roots: RootCertStore,
     /// `None` if the CA signs for members only.
@@ -200,8 +200,8 @@ impl PeerVerifier {
 
     /// Checks that a certificate from the peer CA names a member's host, if it has to.
     pub fn check_hosts(&self, certificate: &CertificateDer<'_>, is_dialing: bool) -> Result<(), Error> {
-        // A certificate with exactly this member's names is as good as its own. That lets members
-        // share a wildcard certificate.
+        // Accept a certificate with exactly the same names as this member's own certificate. That
+        // lets members share a wildcard certificate.
         if !self.own_hosts.is_empty() && host_names(certificate) == self.own_hosts {
             return Ok(());
         }
@@ -210,8 +210,8 @@ impl PeerVerifier {
 }
 
 impl ClientCertVerifier for PeerVerifier {
-    /// The names of the CAs are of no use to members, and unauthenticated clients need not see
-    /// them.
+    /// Sends no CA names in the handshake. Members do not need them, and unauthenticated clients
+    /// should not see them.
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }

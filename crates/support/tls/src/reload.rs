@@ -8,9 +8,10 @@ use crate::sources::CredentialSource;
 /// Why the sources are read again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Trigger {
-    /// A file may be half written, so new content counts only once two polls in a row return it.
+    /// A periodic poll. A file may be half written, so new content counts only once two polls in a
+    /// row return it.
     Poll,
-    /// The operator has finished writing the files.
+    /// A signal from the operator, who has finished writing the files.
     Signal,
 }
 

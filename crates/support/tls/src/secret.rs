@@ -38,8 +38,8 @@ impl Secret {
         Authority::derive(&self.0, kind)
     }
 
-    /// Accepts only 64 hex digits. A certificate lets an unauthenticated client test guesses
-    /// offline, so a passphrase would be too weak.
+    /// Accepts only 64 hex digits. A passphrase would be too weak, because any client can fetch a
+    /// derived certificate and use it to brute-force the secret offline.
     pub(crate) fn from_hex(text: &str) -> Option<Self> {
         let digits: Vec<u8> = text.chars().map(|digit| Some(digit.to_digit(16)? as u8)).collect::<Option<_>>()?;
         let digits: [u8; 64] = digits.try_into().ok()?;

@@ -27,7 +27,8 @@ pub struct TlsSources {
     pub peer: Option<PeerFiles>,
 }
 
-/// The certificate that a member shows to its peers, and the CAs of theirs.
+/// The certificate that a member presents to its peers, and the CAs that sign the peers'
+/// certificates.
 #[derive(Debug, Clone)]
 pub struct PeerFiles {
     pub own: KeyFiles,

@@ -47,8 +47,8 @@ impl ConnectionContext {
         }
     }
 
-    /// Returns when a connection stops waiting for responses. A load that retries failures
-    /// continues while operations succeed.
+    /// Returns the time at which a connection stops waiting for responses. If the load retries
+    /// failures, each success extends this deadline.
     pub fn deadline(&self, source: &OperationSource) -> Instant {
         if source.retries_failures() {
             self.outage_deadline(source)
@@ -57,7 +57,7 @@ impl ConnectionContext {
         }
     }
 
-    /// Returns when the server counts as gone: `timeout` after the last success.
+    /// Returns the time at which the server is presumed down: `timeout` after the last success.
     fn outage_deadline(&self, source: &OperationSource) -> Instant {
         self.stats.borrow().last_success.unwrap_or(source.timeline.measured_from) + self.settings.timeout
     }
@@ -65,8 +65,8 @@ impl ConnectionContext {
     /// Returns whether to reconnect after `failure`. If not, counts the operations that were
     /// due and never sent.
     ///
-    /// A failed attempt to connect counts as a failure. A connection that breaks does not: its
-    /// requests in flight have been counted.
+    /// A failed attempt to connect counts as a failure. A broken connection does not, because its
+    /// requests in flight were already counted as failures.
     pub fn should_reconnect(&self, source: &mut OperationSource, failure: OperationError) -> bool {
         let now = Instant::now();
         if matches!(failure, OperationError::Unreachable | OperationError::Exhausted) {

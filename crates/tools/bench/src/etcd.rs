@@ -102,8 +102,8 @@ async fn run_client(
             NextStep::WaitUntil(instant) => {
                 tokio::select! {
                     () = context.timer.sleep_until(instant) => continue,
-                    // The clients reconnect together, so the others wait for this client to
-                    // return.
+                    // The clients reconnect together, so stop waiting now. Otherwise this client
+                    // would delay the others.
                     () = connection.closed.cancelled() => return Err(OperationError::Broken),
                 }
             }

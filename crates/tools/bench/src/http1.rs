@@ -78,7 +78,8 @@ async fn run_connection(
         // Without a complete response, the connection cannot be reused.
         status?;
 
-        // A response may close the connection. That must not fail the next operation.
+        // The server may close the connection after a response. Detect that here, so that the next
+        // operation does not count as failed.
         tokio::select! {
             biased;
             ready = requests.ready() => ready?,

@@ -12,7 +12,7 @@ use serde::{Serialize, Serializer};
 
 use super::{FinishedLoad, Settings};
 
-/// If the load generator uses a larger share of its threads' time, it may limit the result.
+/// Above this CPU utilization of its threads, the load generator itself may be the bottleneck.
 const BUSY_SHARE: f64 = 0.9;
 
 #[derive(Serialize)]
@@ -43,8 +43,8 @@ pub struct GeneratorReport {
     pub threads: usize,
     /// Includes the warm-up.
     pub cpu_seconds: f64,
-    /// Whether the load generator used almost all of its threads' time. It may have limited the
-    /// result then.
+    /// Whether the load generator's threads were almost always busy. If so, the load generator may
+    /// have been the bottleneck.
     pub busy: bool,
 }
 
@@ -56,8 +56,8 @@ pub struct OperationReport {
     /// Counts from when a request was due. In a closed loop, a request is sent as soon as it is
     /// due.
     pub latency: Latency,
-    /// In a closed loop, the latencies with the requests added that a stall kept from being sent
-    /// (coordinated omission).
+    /// In a closed loop, the latencies corrected for coordinated omission. A stalled client sends
+    /// nothing, so the correction adds the requests that it would have sent during the stall.
     pub corrected: Option<CorrectedLatency>,
     /// Percentile and microseconds.
     pub curve: Vec<(f64, f64)>,
@@ -65,8 +65,8 @@ pub struct OperationReport {
 
 #[derive(Debug, Serialize)]
 pub struct CorrectedLatency {
-    /// The mean time from one request of a client to its next. During a stall, one request is added
-    /// per interval.
+    /// The mean time between two requests of a client. The correction adds one request per interval
+    /// of a stall.
     pub interval_us: f64,
     #[serde(flatten)]
     pub latency: Latency,
@@ -189,8 +189,8 @@ impl CorrectedLatency {
     }
 }
 
-/// Returns latency by percentile. The distance to 100 % halves with every fourth point, until less
-/// than one operation is left.
+/// Returns latency by percentile. The points get denser toward the tail: every fourth point halves
+/// the distance to 100 %. The curve ends when that distance is less than one operation.
 fn curve(nanos: &Histogram<u64>) -> Vec<(f64, f64)> {
     let mut points = Vec::new();
     let mut rest = 1.0;

@@ -111,8 +111,8 @@ impl OperationSource {
     /// Ends the source. Returns how many operations of an open loop are due by the end of the run
     /// and were not sent.
     ///
-    /// The number is computed: at a high rate, there are too many operations to draw them one by
-    /// one.
+    /// The number is calculated from the schedule, because at a high rate there are too many
+    /// operations to generate one by one.
     pub fn abandon(&mut self) -> u64 {
         let was_done = std::mem::replace(&mut self.done, true);
         match &self.schedule {
@@ -149,7 +149,7 @@ impl Remaining {
     /// Returns how many of `wanted` operations may be sent.
     fn take_up_to(&self, wanted: u64) -> u64 {
         let Some(limit) = self.limit else { return wanted };
-        // This also counts requests beyond the limit. The counter stays far from its maximum.
+        // `taken` keeps growing beyond the limit, but never far enough to overflow.
         let taken = self.taken.fetch_add(wanted.min(limit), Ordering::Relaxed);
         wanted.min(limit.saturating_sub(taken))
     }

@@ -110,7 +110,8 @@ impl Stats {
         }
     }
 
-    /// Counts failures that belong to no operation that was sent, unless they occur in the warm-up.
+    /// Counts failures without a sent request, such as a failed attempt to connect. Failures in the
+    /// warm-up are ignored.
     pub fn record_failures(&mut self, failure: OperationError, count: u64, now: Instant) {
         self.progress.failed.fetch_add(count, Ordering::Relaxed);
         if count > 0 && now >= self.timeline.measured_from {

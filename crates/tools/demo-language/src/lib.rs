@@ -1,8 +1,9 @@
-//! The commands that `raftkv demo` and the lab share.
+//! The commands that `raftkv demo` shares with the lab, the interactive simulation in
+//! `docs/lab.md`.
 //!
-//! This crate parses a command, finds the members that it names, and rejects it if it would do
-//! nothing. The demo then runs it on real processes, and the lab in the simulation. Each error is a
-//! message for the user.
+//! This crate parses a command, finds the members that it names, and rejects a command that would
+//! do nothing. The demo then runs the command on real processes, and the lab runs it in the
+//! simulation. Each error is a message for the user.
 
 mod members;
 mod partitions;
@@ -10,10 +11,10 @@ mod partitions;
 pub use self::members::{Members, ProcessState, RequestTarget};
 pub use self::partitions::{NetworkChange, Partitions};
 
-/// The reference of the shared commands.
+/// The help text for the shared commands.
 pub const COMMANDS: &str = include_str!("../commands.txt").trim_ascii_end();
 
-/// The reference of the commands that only the lab has. It parses them itself.
+/// The help text for the commands that only the lab has. The lab parses those commands itself.
 pub const LAB_COMMANDS: &str = include_str!("../lab-commands.txt").trim_ascii_end();
 
 /// One of [`COMMANDS`].
@@ -127,7 +128,7 @@ pub fn usage(name: &str) -> String {
     format!("usage: {}", forms.join(", or "))
 }
 
-/// Returns the forms of a command, such as `kill N`, from the first column of a reference.
+/// Returns the forms of a command, such as `kill N`, from the first column of a help text.
 fn forms(reference: &'static str, name: &str) -> Vec<&'static str> {
     let rows = reference.lines().filter_map(|line| line.strip_prefix("  "));
     let first_column = rows.filter_map(|row| row.split("  ").next());

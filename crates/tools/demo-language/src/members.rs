@@ -66,7 +66,8 @@ impl Members {
         Ok((arguments, RequestTarget { member, is_background }))
     }
 
-    /// Returns the leader, or else a running member, at which a request waits for the election.
+    /// Returns the leader. Without a leader, returns a running member, where the request then waits
+    /// for an election.
     fn default_target(&self) -> Result<u64, String> {
         let running = self.states.keys().copied().find(|id| self.states[id] == ProcessState::Running);
         self.leader.or(running).ok_or("no member is running; use `start` or `thaw`".to_owned())

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 /// The partitions that commands have caused. They add up, and outlast the restart of a member.
 #[derive(Clone, Default)]
 pub struct Partitions {
-    /// The members that are cut off from all others. They are kept apart from `links`, so that such
-    /// a member stays cut off when another one is reconnected or added.
+    /// The members that are cut off from all others. This set is separate from `links`, so that an
+    /// isolated member stays cut off when another member is reconnected or added.
     pub isolated: BTreeSet<u64>,
     /// Further blocked links, each with its sender and its receiver.
     pub links: BTreeSet<(u64, u64)>,

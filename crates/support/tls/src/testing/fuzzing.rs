@@ -52,7 +52,8 @@ fn receive(port: Port, mut bytes: &[u8]) -> Result<(), rustls::Error> {
     Ok(())
 }
 
-/// Reads the bytes as a certificate. Only the seed for `root` may pass as a client.
+/// Parses the bytes as a certificate. The only one that may pass as a client certificate is the
+/// certificate for `root` in the seed corpus.
 pub fn certificate(bytes: &[u8]) {
     static AUTHORITY: LazyLock<CertificateDer<'_>> =
         LazyLock::new(|| secrets().signer(CaKind::Client).certificate().expect("a CA signs itself").into());
