@@ -1,6 +1,7 @@
 //! etcd's JSON gateway: gRPC calls as JSON over HTTP, for example `POST /v3/kv/range`.
 //!
-//! The gateway runs the same handlers as gRPC. A stream of responses has one line of JSON for each.
+//! The gateway runs the same handlers as gRPC. A streaming call returns one line of JSON per
+//! response.
 
 use std::mem;
 use std::sync::Arc;
@@ -26,7 +27,8 @@ use crate::methods::Method;
 use crate::metrics::CallCounter;
 use crate::{Messages, error, grpc};
 
-/// Go's HTTP server sends a longer response as one chunk, instead of with `Content-Length`.
+/// The size limit of a response with `Content-Length`. Like Go's HTTP server, and so like etcd, the
+/// gateway sends a longer response as a single HTTP chunk.
 const UNCHUNKED_BYTES_MAX: usize = 2048;
 
 /// A gateway request before its body is read.
@@ -128,7 +130,8 @@ pub async fn respond(
 /// Returns the response with status 200. A stream can still fail after that status is sent.
 fn success(reply: CallResponse, builder: ResponseBuilder) -> HttpResponse {
     match reply {
-        // Some clients wait for a whole chunk, but take the first read of another body for all of it.
+        // Older versions of Perl's Net::Etcd read an HTTP chunk to its end, but truncate a body
+        // with `Content-Length` after the first read from the socket.
         CallResponse::Response(json) if json.len() > UNCHUNKED_BYTES_MAX => {
             builder.stream(StatusCode::OK, JSON, ResponseBody::stream(stream::iter([Ok(json)])))
         }
@@ -166,7 +169,7 @@ fn failure(
     builder.content(http_status(error.code()), JSON, json)
 }
 
-/// Waits for the first line, so that an error in its place sets the HTTP status.
+/// Waits for the first line of a stream, so that an immediate error can still set the HTTP status.
 async fn wait_for_first_line(mut lines: Messages<Bytes>) -> Result<CallResponse, Status> {
     let Some(first) = lines.try_next().await? else { return Ok(CallResponse::Response(Bytes::new())) };
     Ok(CallResponse::Stream(stream::iter([Ok(first)]).chain(lines).boxed()))

@@ -18,11 +18,12 @@ use tonic::Status;
 
 use crate::{convert, error};
 
-/// All levels and branches together may have this many times `--max-txn-ops` operations.
+/// The total number of operations in a transaction, over all branches and nested transactions, is
+/// limited to `--max-txn-ops` times this factor.
 const ALL_OPS_FACTOR: usize = 32;
 
-/// Above this number of operations, the search for duplicate keys counts as blocking work: its
-/// thread first hands its other tasks to another one.
+/// Above this number of operations, the search for duplicate keys runs in `block_in_place`, so that
+/// it does not delay the other tasks of its thread.
 const INLINE_OPS_MAX: usize = 256;
 
 /// Returns the blocks of a transaction.
@@ -35,7 +36,8 @@ pub fn blocks(txn: &TxnRequest, ops_max: usize) -> Result<Vec<Block<'_>>, Status
     if count > OPS_MAX.min(ALL_OPS_FACTOR * ops_max) {
         return Err(error::invalid("too many operations in txn request"));
     }
-    // Fails if two operations write the same key. It compares each put with each deletion.
+    // Fails if two operations write the same key. The check compares each put with each deletion,
+    // so it can be slow.
     offload(count > INLINE_OPS_MAX, || written_by_txn(txn))?;
     let mut blocks = Vec::new();
     add_block(txn, &mut blocks)?;
@@ -190,7 +192,8 @@ fn written_by_ops(ops: &[RequestOp]) -> Result<WrittenKeys<'_>, Status> {
     for op in ops {
         let written = match &op.request {
             Some(Request::RequestPut(put)) => WrittenKeys { puts: [&put.key[..]].into(), deletes: Vec::new() },
-            // etcd skips open-ended ranges here, which lets clients replace all keys.
+            // etcd exempts a deletion with an open-ended range from this check. A client can
+            // therefore delete all keys and put new ones in one transaction.
             Some(Request::RequestDeleteRange(delete)) if delete.range_end[..] == [0] => continue,
             Some(Request::RequestDeleteRange(delete)) => {
                 WrittenKeys { puts: HashSet::new(), deletes: vec![convert::keys(&delete.key, &delete.range_end)] }

@@ -43,7 +43,8 @@ impl Backup {
     #[must_use]
     pub fn with_state(self, index: u64, write: WriteSnapshot) -> Self {
         let write = self.checks.clone().observe(write);
-        // A restore discards the request IDs.
+        // A snapshot begins with the IDs of recent requests, for deduplication. A restore discards
+        // these IDs, so write an empty set.
         let write_data = move |out: &mut dyn Write| {
             SeenRequests::default().write(out)?;
             write(out)
@@ -55,10 +56,11 @@ impl Backup {
     ///
     /// # Errors
     ///
-    /// Fails if `out`, the state machine or the system's random number generator does.
+    /// Fails if writing to `out` fails, or if the state machine or the system's random number
+    /// generator returns an error.
     pub fn write(self, out: &mut dyn Write) -> Result<(), wal::Error> {
-        // The simulation uses a fixed salt. The checksum of a scheduled backup goes into the log,
-        // so a random one would make runs differ.
+        // The simulation uses a fixed salt for the file. The checksum of a scheduled backup goes
+        // into the log, so a random salt would make simulation runs nondeterministic.
         let salt = if blocking::is_in_place() { 1 } else { getrandom::u64().map_err(wal::Error::Random)? };
         snapshot::send(&self.meta, salt, out, self.write_data)
     }

@@ -30,7 +30,7 @@ pub struct Options {
     pub startup: Startup,
     /// The directory for the log and the snapshots. The first start creates it.
     pub data_dir: PathBuf,
-    /// Whether the directory must outlive this process, which is the default.
+    /// Whether the data directory must outlive this process. By default it must.
     pub durability: Durability,
     /// The size of a log segment, at least [`SEGMENT_BYTES_MIN`].
     pub segment_bytes: u64,
@@ -54,8 +54,9 @@ pub struct Options {
     ///
     /// To use a free port, bind port 0, and put the socket's address in [`Startup::advertise`].
     pub peer_listener: Option<Arc<TcpListener>>,
-    /// Given the data directory, returns the copies of older data that the program has left around
-    /// it. The status lists them with the files that the member has set aside.
+    /// Finds the copies of older data that the program has left in or near the data directory, for
+    /// example after a migration. The member's status lists these copies, together with the files
+    /// that the member has set aside.
     #[doc(hidden)]
     pub find_copies: fn(&Path) -> Vec<PathBuf>,
 }
@@ -78,9 +79,11 @@ pub struct Startup {
     pub join: Option<Vec<PeerUrl>>,
     /// The peer URLs to advertise, instead of those in the list or in the log.
     pub advertise: Option<Vec<PeerUrl>>,
-    /// If the log has this member at one of these URLs, it moves to its entry in the list.
+    /// Former peer URLs, for example from before the hosts were renamed. If the log records this
+    /// member at one of them, the member switches to the URLs of its entry in `members`.
     pub moved_from: Vec<PeerUrl>,
-    /// Each `HOST:PORT` for peers. `None` listens at this member's own URLs.
+    /// The addresses at which to listen for peers, each as `HOST:PORT`. With `None`, the member
+    /// listens at its own peer URLs.
     pub listen: Option<Vec<String>>,
     /// Whether a member that has lost its data waits until an operator removes its old ID, instead
     /// of replacing it.
@@ -88,9 +91,9 @@ pub struct Startup {
     /// Whether this member is known to have belonged to a cluster. If so, it never bootstraps a new
     /// one, and neither do the empty peers that reach it.
     pub has_seen_cluster: bool,
-    /// Whether the other fields come from etcd's flags. The list may then be partial, so a restored
-    /// member also contacts the members from before the restore. With `join`, a machine that the
-    /// cluster does not list waits until an operator adds it.
+    /// Whether the other fields come from etcd's flags. Their member list may be incomplete, so a
+    /// member that was restored from a backup also contacts the members that the backup lists. With
+    /// `join`, a machine that the cluster does not list waits until an operator adds it.
     #[doc(hidden)]
     pub replaces_etcd: bool,
 }
@@ -238,7 +241,8 @@ pub enum StartError {
 }
 
 impl StartError {
-    /// Returns the mark that keeps the member from using its data directory again, if it is unsafe.
+    /// If this error shows that the data directory is unsafe, returns the mark to store there. A
+    /// mark is a file that keeps the member from starting with the directory again.
     pub(super) fn mark(&self) -> Option<Mark> {
         match self {
             StartError::Wal(error) => error.mark(),

@@ -156,8 +156,8 @@ pub fn quote(argument: &[u8]) -> String {
     format!("'{}'", argument[..argument.len().min(64)].escape_ascii())
 }
 
-/// The longest TTL. As in Redis, the current Unix time plus a TTL must fit into 64 bits. The margin
-/// of 2^42 ms ensures that until the year 2109.
+/// The longest TTL. As in Redis, the current Unix time plus a TTL must fit into an `i64`. The
+/// margin of 2^42 ms leaves room for any Unix time until the year 2109.
 const TTL_MILLIS_MAX: i64 = i64::MAX - (1 << 42);
 
 /// The unit of a time argument in milliseconds, and whether it is a Unix time.
@@ -180,8 +180,8 @@ impl TimeUnit {
         units.into_iter().find(|(word, _)| is(argument, word)).map(|(_, unit)| unit)
     }
 
-    /// Returns the time that is left at `now`, in milliseconds. It is not positive if it has
-    /// passed.
+    /// Returns the time that is left at `now`, in milliseconds. The result is zero or negative if
+    /// the time has passed.
     pub fn millis_left(self, text: &[u8], now: StoreTime) -> Result<i64, Frame> {
         Ok(self.millis(text)?.saturating_sub_unsigned(if self.is_timestamp { now.unix_millis } else { 0 }))
     }

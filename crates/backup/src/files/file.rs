@@ -1,8 +1,9 @@
 //! What a listing says about one backup or archive file: its name, its size and its condition.
 //!
-//! The condition follows from the file's [`Marker`]s, so a listing needs to read no file. But a
-//! marker is only a hint: a copy of a target may have stale ones, or lack some. So commands decide
-//! by the content of a file, and no marker causes a deletion.
+//! The condition follows from the file's [`Marker`]s, which are empty files beside it. So a listing
+//! needs only names and sizes. A marker is only a hint, because a copy of the backup target (the
+//! directory or bucket) may have stale markers, or lack some. Commands therefore decide by the
+//! content of a file, and never delete a file because of a marker.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -57,8 +58,9 @@ impl fmt::Display for Damage {
 /// A file whose name says something about another file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Marker {
-    /// `NAME.sSIZE-cHASH.checksum`, for a file that gets its name before its content is known.
-    /// It is written first, so that no failure leaves a file without it.
+    /// `NAME.sSIZE-cHASH.checksum`, for a file that is named before its content is known, and so
+    /// has no checksum in its own name. The marker is written before the file is complete, so that
+    /// a failure never leaves a file without its marker.
     Checksum(Checksum),
     /// `NAME.corrupt`, which the leader adds and removes.
     Corrupt,
@@ -95,8 +97,8 @@ struct FoundFile {
 }
 
 impl FoundFile {
-    /// Returns the checksum in the marker. A large archive file has several if it was encrypted
-    /// more than once, and its size then usually tells which one applies.
+    /// Returns the checksum in the file's marker. A large archive file has several markers if it
+    /// was encrypted more than once. The file's size then usually tells which marker applies.
     fn checksum(&self) -> Option<Checksum> {
         let fitting = self.checksums.iter().filter(|checksum| Some(checksum.bytes) == self.size_bytes);
         match Vec::from_iter(fitting)[..] {
@@ -144,7 +146,7 @@ impl ListedFile {
         ListedFile { name, size_bytes: found.size_bytes.unwrap_or(0), checksum, condition }
     }
 
-    /// Returns the file without the damage that only a marker claims.
+    /// Returns the file as usable if only a marker says that it is damaged.
     pub(crate) fn without_hints(self) -> Self {
         let may_be_intact = self.damage().is_some() && has_right_size(self.size_bytes, self.name.checksum);
         if may_be_intact { ListedFile { condition: FileCondition::Usable, ..self } } else { self }

@@ -1,10 +1,12 @@
-//! Lists as few files of a cluster or of one of its timelines as a command needs.
+//! Lists the backup files of a cluster, or of one of its timelines, only as far back as a command
+//! needs.
 //!
-//! A target may hold millions of files, but most restores need only the last hours. So a
-//! [`Catalog`] starts with the recent files, and the command extends it backward until it finds
-//! what it needs.
+//! A backup target may hold millions of files, but most restores need only the last hours. So a
+//! [`Catalog`] starts with the recent files, and the command extends the catalog backward until it
+//! finds the files that it needs.
 //!
-//! A [timeline](crate::listing::timeline)'s writer keeps a [`TimelineClaim`] in the target, which
+//! A [timeline](crate::listing::timeline) is one branch of a cluster's history, as in PostgreSQL.
+//! The cluster that writes a timeline keeps a *claim* ([`TimelineClaim`]) in the target. The claim
 //! says where the timeline's oldest and newest files are.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -84,8 +86,9 @@ impl<'a> Catalog<'a> {
             let ancestors = timeline.ancestors.iter().map(|ancestor| ancestor.id);
             ids.extend(ancestors.filter(|id| self.timelines.get(*id).is_none()));
             if *is_deleted {
-                // A deleted timeline still has its files in a replica of the target, or in an
-                // undeleted bucket. Listing the first hours is enough to find them.
+                // The files of a deleted timeline may still exist, in a replica of the target or in
+                // a bucket whose deletions were undone. To find them, it is enough to list the
+                // first two hours that have files, starting at `newest_since`.
                 let files = TargetScan { since: *newest_since, ..self.scan }.hours().take(2).try_concat().await?;
                 ids.extend(files.iter().map(|file| file.name.timeline));
             } else {
@@ -157,9 +160,9 @@ impl<'a> Catalog<'a> {
 
     /// Lists older files, too.
     ///
-    /// It lists the recent hours again, because where a run of archive files ends depends on the
-    /// files before it. Each range is [`GROWTH`] times as long as the last, so the repeated part is
-    /// small.
+    /// The recent hours are listed again, because the listing groups consecutive archive files into
+    /// runs, and where a run ends depends on the files before it. Each range is [`GROWTH`] times as
+    /// long as the last, so the repeated part is small.
     pub(crate) async fn extend(&mut self) -> Result<(), Error> {
         self.scan.since = Time(self.scan.since.0.saturating_sub(self.step_millis));
         self.step_millis = self.step_millis.saturating_mul(GROWTH);
@@ -170,7 +173,8 @@ impl<'a> Catalog<'a> {
     pub async fn list_all(&mut self) -> Result<(), Error> {
         self.scan.since = Time(0);
         self.list().await?;
-        // The leader may have deleted old files meanwhile. It updates its claim before it does.
+        // The leader may have deleted old files during the listing. It updates its claim before
+        // each deletion, so read the claims again.
         self.timelines = read_claims(self.scan.target, self.scan.cluster_id).await?;
         Ok(())
     }
@@ -219,8 +223,8 @@ impl<'a> Catalog<'a> {
         spans.map(|span| Span { to: span.to.min(oldest), ..span }).collect()
     }
 
-    /// Returns the backup from which all moments should be restorable, or `None` if all files
-    /// count.
+    /// Returns the oldest backup that the retention keeps. Every moment since that backup should be
+    /// restorable. Returns `None` if no file counts as expired.
     pub(crate) fn oldest_retained(&self) -> Option<FileName> {
         let claim = self.claim()?;
         // A cluster's first claim names no backup yet.

@@ -48,14 +48,14 @@ pub async fn is_fault_of_file(target: &Target, file: ListedFile, error: &Error) 
     if !error.is_refusal() {
         return false;
     }
-    // To find out, read another file: the list of timelines. A missing list has no claims, and does
-    // not prove that reads work.
+    // To find out, read another file: the list of timelines. A missing list is returned as an empty
+    // one, so only a list with entries proves that reads work.
     let other = Timelines::read(target, file.name.cluster_id).await;
     other.is_ok_and(|timelines| !timelines.claims.is_empty())
 }
 
-/// Reads a file to its end, and returns what is wrong with it. An error says nothing about the
-/// file.
+/// Reads a file to its end, and returns what is wrong with it. An `Err` means that the check could
+/// not finish, not that the file is damaged.
 pub async fn find_damage_in(
     file: ListedFile,
     content: FileContent<'_>,
@@ -65,8 +65,8 @@ pub async fn find_damage_in(
         Some(expected) => Checksum::read(content).await? == expected,
         None => {
             // A file whose internal checksums match is intact, with or without a checksum marker.
-            // If they cannot be checked, because the private key is missing, the file counts as
-            // damaged only if its marker has a different checksum.
+            // If the internal checksums cannot be checked, for example without the private key, the
+            // file counts as damaged only if its marker has a different checksum.
             let (checksum, is_valid) = check_content(file, content, identities).await?;
             file.checksum == Some(checksum) || is_valid.unwrap_or(file.checksum.is_none())
         }
@@ -131,8 +131,8 @@ struct PartReader {
 impl Read for PartReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.rest.is_empty() {
-            // Try without blocking first. The simulation runs this on its only thread, after it has
-            // queued the whole file.
+            // Try without blocking first. The simulation has only one thread, which must not block,
+            // so it queues the whole file before it runs this reader.
             let next = match self.parts.try_recv() {
                 Err(TryRecvError::Empty) => self.parts.blocking_recv(),
                 queued => queued.ok(),

@@ -1,7 +1,8 @@
 //! The metrics behind `/metrics`: client APIs, the store and the replicated log.
 //!
-//! A scrape waits only for the verdict, for at most 500 ms. `docs/monitoring.md` describes each
-//! metric.
+//! A scrape waits only for the *verdict*, the health assessment that `raftkv status` shows. The
+//! verdict takes a call to each peer, so the wait is limited to 500 ms. `docs/monitoring.md`
+//! describes each metric.
 
 mod etcd;
 mod grpc;
@@ -181,11 +182,12 @@ fn counter(to: &mut Registry, name: &str, help: &str, value: u64) {
     add::<Counter>(to, name, help).inc_by(value);
 }
 
-/// Converts OpenMetrics, the only text that the library writes, to the format that all scrapers
-/// read.
+/// Encodes a registry in the Prometheus text format, which all scrapers read. `prometheus_client`
+/// writes only OpenMetrics text, so this function converts its output.
 ///
 /// OpenMetrics omits `_total` in the `HELP` and `TYPE` lines of a counter. A parser of the
-/// Prometheus format would take its samples for another metric, without a type or a description.
+/// Prometheus format would then treat the counter's samples as a separate metric, without a type or
+/// a description.
 fn to_text_format(registry: &Registry) -> String {
     let mut open_metrics = String::new();
     text::encode(&mut open_metrics, registry).expect("writing to a String succeeds");

@@ -6,11 +6,13 @@ use std::ops::Range;
 use raftkv_log::Leadership;
 use tokio::time::Instant;
 
-/// Follows the leadership from sample to sample.
+/// Detects elections by comparing each sample of the leadership with the previous sample.
 pub struct Elections {
     leadership: Leadership,
     sampled: Instant,
-    /// The samples before and after the last election, or the last time without a leader.
+    /// The most recent period in which the leadership changed or there was no leader. It runs from
+    /// the sample before that period to the sample that saw its end, or to the latest sample if
+    /// there is still no leader.
     pub last: Option<Range<Instant>>,
 }
 

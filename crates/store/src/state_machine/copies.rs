@@ -1,7 +1,8 @@
 //! The copies of the state that snapshots, transfers, verifications and backups are writing out.
 //!
-//! A copy lives until the disk or the client has received all of it. Meanwhile, each write to the
-//! store increases its memory usage. The member aborts the copy if it needs that memory.
+//! A copy lives until the disk or the client has received all of it. The copy shares its memory
+//! with the store, but keeps the old version of whatever the store changes. So each write makes the
+//! copy more expensive, and the member aborts the copy if it needs that memory.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
@@ -10,7 +11,8 @@ use parking_lot::Mutex;
 
 use crate::state::{SnapshotCopy, State};
 
-/// The copies in use, oldest first. Each kind of writer limits how many it has.
+/// The copies in use, oldest first. The queue is bounded, because each kind of writer limits its
+/// own number of copies.
 #[derive(Debug, Default)]
 pub struct SnapshotCopies(Mutex<VecDeque<Weak<SnapshotCopy>>>);
 
@@ -29,8 +31,8 @@ impl SnapshotCopies {
         self.0.lock().iter().all(|copy| copy.strong_count() == 0)
     }
 
-    /// Frees the oldest copy, which holds the most memory of its own. Its writer fails with `why`.
-    /// This blocks until the memory is free.
+    /// Frees the oldest copy, which shares the least memory with the store. The copy's writer fails
+    /// with `why`. This blocks until the memory is free.
     pub fn abort_oldest(&self, why: &'static str) {
         loop {
             let Some(oldest) = self.0.lock().pop_front() else { return };

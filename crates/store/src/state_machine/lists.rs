@@ -1,10 +1,10 @@
 //! Tracks the long lists that this member's clients are reading: range reads that are streamed in
 //! parts, all at one revision.
 //!
-//! A list consists of that revision and the key range that is still unread. It holds no memory
-//! while the history covers the revision. If an unread key changes later and the history drops that
-//! change, the list saves the old version and charges it to its client's memory account. Changes to
-//! other keys cost nothing.
+//! A list consists of that revision and the key range that is still unread. While the history
+//! covers the revision, the list needs no copies of values. If an unread key changes later and the
+//! history drops that change, the list saves the old version and charges it to its client's memory
+//! account. Changes to other keys cost nothing.
 
 use std::sync::{Arc, Weak};
 
@@ -20,7 +20,7 @@ pub struct Lists(Mutex<Open>);
 
 #[derive(Debug, Default)]
 struct Open {
-    /// One for each request, so the client budget bounds them.
+    /// One cursor per request, so the memory budget for clients bounds their number.
     cursors: Vec<Weak<Mutex<ListCursor>>>,
     /// The oldest readable revision, as of the last changes that the history has dropped.
     oldest: u64,
@@ -51,8 +51,9 @@ pub enum ListAborted {
 impl Lists {
     /// Opens a list at a readable revision. It closes when its cursor is dropped.
     ///
-    /// Returns `None` if a slow entry has already compacted that revision. Such an entry is applied
-    /// to a copy of the state, so readers do not see its effects yet.
+    /// Returns `None` if a log entry that is still being applied has already compacted that
+    /// revision. This can happen because a slow entry is applied to a copy of the state, while
+    /// readers still see the old state.
     pub fn open(&self, query: &Query<'static>, revision: u64, account: Account) -> Option<Arc<Mutex<ListCursor>>> {
         let mut open = self.0.lock();
         if revision < open.oldest {
@@ -104,7 +105,8 @@ fn save_versions(cursor: &Mutex<ListCursor>, dropped: &[Arc<Chunk>]) -> Result<(
 }
 
 impl ListCursor {
-    /// Returns the saved versions. They suffice for any state that readers have seen so far.
+    /// Returns the saved versions. Together with any state that readers have seen so far, they are
+    /// enough to read the remaining keys at the list's revision.
     pub fn saved(&self) -> Result<SavedVersions, ListAborted> {
         self.saved.clone()
     }

@@ -7,8 +7,9 @@ const ELECTION_TIMEOUT_DEFAULT: Duration = Duration::from_secs(1);
 
 /// The factor by which a member lengthens each wait for a peer.
 ///
-/// An operator with distant members raises the election timeout. All waits grow in proportion, so
-/// one that includes others still outlasts them. No wait shrinks.
+/// An operator with distant members raises the election timeout, and all other timeouts grow in
+/// proportion. So a timeout that spans several shorter waits still outlasts them. A lower election
+/// timeout does not shorten the other timeouts.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct TimeoutScale {
     election_timeout: Duration,

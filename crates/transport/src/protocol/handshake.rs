@@ -76,7 +76,8 @@ pub struct LocalIdentity {
     pub log: Mutex<Option<LogSummary>>,
 }
 
-/// The process that sends a request or a response, and its profile.
+/// The process that sends a request or a response, and its *profile*: the attributes that a member
+/// advertises, such as its name and client URLs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sender {
     pub incarnation: Incarnation,
@@ -327,8 +328,8 @@ pub fn omit_profile(headers: &mut HeaderMap) {
 
 /// Returns whether a member has omitted its profile from a request.
 ///
-/// A member does so only while its stream from the receiver is open. It then already has the
-/// receiver's profile, so the response can omit the profile too.
+/// A member omits its profile only while it has an open stream from the receiver. The member then
+/// already knows the receiver's profile, so the response can omit that profile too.
 pub fn has_omitted_profile(headers: &HeaderMap) -> bool {
     headers.contains_key(MEMBER) && !headers.contains_key(PROFILE)
 }

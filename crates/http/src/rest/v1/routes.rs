@@ -11,8 +11,8 @@ use super::{
 };
 use crate::rest::headers::is_read;
 
-/// The path of a single key starts with this. It is not in [`ROUTES`], so that a put or a get does
-/// not allocate its future.
+/// The prefix of a single key's path. This route is not in [`ROUTES`], whose handlers box their
+/// futures. That saves an allocation for each put and get.
 const KEY: &str = "kv/";
 
 /// Serves a request, given the rest of its path.
@@ -73,7 +73,8 @@ fn find(path: &str) -> Option<&'static ApiRoute> {
 /// Calls the handler for a path.
 pub(super) async fn respond(request: ApiRequest<'_>, path: &str) -> HandlerResult {
     if is_read(request.method) {
-        // Only write handlers consume conditions.
+        // Only write handlers evaluate conditional headers such as `If-Match`. Reject them on a
+        // read, instead of silently ignoring them.
         request.headers.reject_unused()?;
     }
     if let Some(key) = path.strip_prefix(KEY) {

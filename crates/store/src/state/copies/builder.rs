@@ -37,7 +37,8 @@ impl StateBuilder {
     pub fn add_revision(&mut self, revision: u64, changes: &[(Bytes, Option<KeyValue>)]) {
         let state = &mut self.state;
         assert!(revision > state.revision, "revision {revision} does not follow {}", state.revision);
-        // A watcher must not pass over a revision whose changes are missing.
+        // If the revisions have a gap, treat everything before this revision as compacted.
+        // Otherwise a watcher would silently skip the missing changes.
         if revision > state.revision + 1 && revision > self.compacted {
             self.compacted = revision;
         }
@@ -46,12 +47,13 @@ impl StateBuilder {
         }
         state.revision = revision;
 
-        // The history has one change for each key and revision, so the last one counts.
+        // The history holds one change per key and revision, so only a key's last change counts.
         let mut last_positions = BTreeMap::new();
         for (position, (key, _)) in changes.iter().enumerate() {
             last_positions.insert(key, position);
         }
-        // `positions` is in key order. `order` has its indexes, in the order of the changes.
+        // `positions` lists each change's index in `changes`, sorted by key. `order` is the
+        // inverse: it lists each change's rank in key order, in the original order of the changes.
         // For example, changes of the keys `c, a, b` give the positions `[1, 2, 0]` and the order
         // `[2, 0, 1]`.
         let positions = Vec::from_iter(last_positions.into_values());

@@ -1,10 +1,10 @@
 //! The value of a key in the map of the state: one pointer to an allocation with its revisions and
 //! its bytes.
 //!
-//! While a snapshot is written, writes copy the nodes of the map. To keep that cheap, a node holds
-//! only pointers. A new value of about the same size overwrites the old one in place, unless a copy
-//! shares it. That is faster than freeing and allocating memory, which usually misses the CPU
-//! cache.
+//! While a snapshot is written, the map's nodes are copied on write. To keep that cheap, a node
+//! holds only pointers. A new value of about the same size overwrites the old value in place,
+//! unless the old value is shared. Overwriting is faster than freeing and allocating memory, which
+//! usually misses the CPU cache.
 
 use std::hint::black_box;
 use std::iter::repeat_n;
@@ -24,8 +24,8 @@ pub(crate) const COPIED_VALUE_BYTES_MAX: usize = 4 << 10;
 /// The same limit, as a threshold that the simulation can lower.
 const SMALL_BYTES_MAX: Threshold = Threshold { normal: COPIED_VALUE_BYTES_MAX, tiny: 2 };
 
-/// Allocators round sizes up to a multiple of this, and a small value keeps the padding. So it
-/// can grow a little in place.
+/// A value is allocated in *steps* of this size, because allocators round up to such a multiple
+/// anyway. The padding in the last step lets the value grow a little in place.
 const ALLOCATION_STEP_BYTES: usize = 16;
 
 const VARINT_BYTES_MAX: usize = 10;
@@ -132,7 +132,8 @@ impl Value {
         self.0.as_ptr().addr()
     }
 
-    /// Touches each of the value's cache lines.
+    /// Prefetches the value into the CPU cache, by reading one byte of each cache line. Of a large
+    /// value, only the start and the last byte are read.
     pub(crate) fn touch(&self) {
         let packed = self.0.slice.as_flattened();
         let lines = packed[..packed.len().min(SMALL_BYTES_MAX.get())].iter().step_by(CACHE_LINE_BYTES);
@@ -178,8 +179,8 @@ impl PartialEq for Value {
 
 impl Eq for Value {}
 
-/// Returns the size of an allocation in steps, with the byte for the padding's length. The header
-/// of `ThinArc` takes one more.
+/// Returns how many steps of `ALLOCATION_STEP_BYTES` hold the padding's length (one byte), the
+/// revisions and the value. The result excludes the header of `ThinArc`, which takes one more step.
 fn steps(numbers: &PackedRevisions, value: &[u8]) -> usize {
     (1 + numbers.len + value.len()).div_ceil(ALLOCATION_STEP_BYTES)
 }
