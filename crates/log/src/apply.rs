@@ -279,7 +279,7 @@ impl<S: StateMachine> Applier<S> {
         let mut responses = Vec::new();
         // This is already the copy, so the closure never asks for another one.
         self.apply_one(&mut copy, &mut self.seen.lock(), commit, &mut responses, |_, _, _| None)?;
-        let old = self.view.replace(copy);
+        let old = self.view.replace(*copy);
         self.notify(responses);
         // Neither readers nor clients wait while the old state is freed.
         drop(old);
@@ -314,7 +314,7 @@ impl<S: StateMachine> Applier<S> {
                 if let Some(copy) = copy_for(state, &entry, &commands) {
                     count_reached("apply: a slow entry uses a copy of the state");
                     drop(commands);
-                    return Ok(Some(SlowCommit { copy, commit: Commit::Apply { position, payload, replies } }));
+                    return Ok(Some(SlowCommit { copy: Box::new(copy), commit: Commit::Apply { position, payload, replies } }));
                 }
                 remove_duplicates(seen, &payload, &mut commands, &mut replies);
 
@@ -365,7 +365,9 @@ impl<S: StateMachine> Applier<S> {
 
 /// A slow commit, and the copy of the state that it will change.
 struct SlowCommit<S: StateMachine> {
-    copy: S,
+    /// The copy is boxed because a state can be large, and every applied entry returns an
+    /// `Option` of this type.
+    copy: Box<S>,
     commit: Commit<S::Output>,
 }
 

@@ -103,7 +103,8 @@ impl GroupCommit {
     /// `oldest` is the counter of the first write that is still in flight.
     pub fn committed(&mut self, oldest: u64) {
         if let Some(batch) = self.timed.take_if(|batch| batch.last < oldest) {
-            self.last_commit = Some(TimedCommit { at: Instant::now(), latency: batch.sent_at.elapsed() });
+            let now = Instant::now();
+            self.last_commit = Some(TimedCommit { at: now, latency: now - batch.sent_at });
         }
     }
 
