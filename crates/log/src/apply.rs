@@ -314,7 +314,10 @@ impl<S: StateMachine> Applier<S> {
                 if let Some(copy) = copy_for(state, &entry, &commands) {
                     count_reached("apply: a slow entry uses a copy of the state");
                     drop(commands);
-                    return Ok(Some(SlowCommit { copy: Box::new(copy), commit: Commit::Apply { position, payload, replies } }));
+                    return Ok(Some(SlowCommit {
+                        copy: Box::new(copy),
+                        commit: Commit::Apply { position, payload, replies },
+                    }));
                 }
                 remove_duplicates(seen, &payload, &mut commands, &mut replies);
 

@@ -254,8 +254,13 @@ impl<'a> Evidence<'a> {
                 voters.clone().filter(|voter| responds(voter)).count(),
                 counted(voters.count(), "voter")
             );
-            let action = "bring the unreachable members back, or repair the links to them. If their disks are lost, \
-                          see `raftkv help recover`";
+            // Before the first election, there is no data that a member could have lost.
+            let action = if self.reports[&self.id].term <= BOOTSTRAP.term {
+                "start the other members, and check that each can reach the peer ports of all others"
+            } else {
+                "bring the unreachable members back, or repair the links to them. If their disks are lost, see \
+                 `raftkv help recover`"
+            };
             return vec![ProblemKind::NoQuorum.problem(Some(self.id), cause, action)];
         }
         if self.leader.is_none() {
@@ -380,9 +385,39 @@ fn list_members(ids: impl Iterator<Item = MemberId>) -> String {
     Vec::from_iter(ids.map(|id| format!("member {id}"))).join(" and ")
 }
 
-/// Adds to `verdict` what an unreachable member reports in its `own` verdict. A client may be able
-/// to reach that member even if no other member can.
+/// Adds to `verdict` what another member reports in its `own` verdict. A client may be able to reach
+/// that member even if no other member can.
 pub fn complete(verdict: &mut Verdict, own: &Verdict) {
+    describe_unreachable(verdict, own);
+    note_lack_of_quorum(verdict, own);
+}
+
+/// Reports a member that cannot reach a quorum, although `verdict` counts it as healthy.
+///
+/// On a saturated link, the leader still receives a follower's late responses, while the follower's
+/// own requests time out. The problem is then that follower's link, and not a lost quorum.
+fn note_lack_of_quorum(verdict: &mut Verdict, own: &Verdict) {
+    let id = own.seen_by;
+    if !verdict.accepts_writes || !ProblemKind::NoQuorum.is_in(&own.problems) {
+        return;
+    }
+    let Some(member) = verdict.members.iter_mut().find(|member| member.id == id && !member.is_impaired) else {
+        return;
+    };
+    member.is_impaired = true;
+    let cause = format!("member {id} is running, but gets no timely response from {}", silent_members(own));
+    verdict.problems.push(ProblemKind::MemberUnreachable.problem(Some(id), cause, REPAIR_LINKS));
+    verdict.tolerated_failures = tolerated_failures(&verdict.members);
+    verdict.summary = summarize(verdict);
+}
+
+/// Lists the members whose reports are missing from `verdict`.
+fn silent_members(verdict: &Verdict) -> String {
+    list_members(verdict.members.iter().filter(|member| member.role.is_none()).map(|member| member.id))
+}
+
+/// Fills in the details of a member that has sent no report to `verdict`, but has its `own` verdict.
+fn describe_unreachable(verdict: &mut Verdict, own: &Verdict) {
     let id = own.seen_by;
     let Some(member) = verdict.members.iter_mut().find(|member| member.id == id && member.role.is_none()) else {
         return;
@@ -394,7 +429,7 @@ pub fn complete(verdict: &mut Verdict, own: &Verdict) {
     if let Some(problem) = verdict.problems.iter_mut().find(is_about_member)
         && !member.is_running
     {
-        let silent = list_members(own.members.iter().filter(|peer| peer.role.is_none()).map(|peer| peer.id));
+        let silent = silent_members(own);
         let links = if silent.is_empty() { String::new() } else { format!(", but cannot reach {silent}") };
         problem.cause += &format!(". It is running and responds to clients{links}");
         REPAIR_LINKS.clone_into(&mut problem.action);

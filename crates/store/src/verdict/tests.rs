@@ -203,6 +203,29 @@ fn isolated_member_completes_the_leaders_verdict() {
     assert_eq!((role, health, is_impaired), (Some(RaftRole::Follower), Unreachable, true));
 }
 
+/// The leader still hears from member 3, whose own requests time out on its saturated link.
+#[test]
+fn member_without_a_quorum_is_the_leaders_problem() {
+    let healthy = judge(MemberId(1), &members(3), &reports(&[Healthy; 3]));
+    let mut verdict = healthy.clone();
+    complete(&mut verdict, &judge(MemberId(2), &members(3), &reports(&[Healthy; 3])));
+    assert_eq!(verdict.summary, healthy.summary);
+
+    complete(&mut verdict, &judge(MemberId(3), &members(3), &[(MemberId(3), follower(0))].into()));
+    assert_eq!(verdict.summary, "The cluster has 1 problem. It accepts writes, but tolerates no failure.");
+    assert_eq!(names(&verdict), "MemberUnreachable 3");
+    assert!(verdict.problems[0].cause.ends_with("no timely response from member 1 and member 2"));
+}
+
+#[test]
+fn recovery_is_not_advised_before_the_first_election() {
+    for (term, mentions_recovery) in [(BOOTSTRAP.term, false), (BOOTSTRAP.term + 1, true)] {
+        let verdict = judge(MemberId(1), &members(3), &[(MemberId(1), HealthReport { term, ..follower(0) })].into());
+        assert!(names(&verdict).starts_with("NoQuorum 1"));
+        assert_eq!(verdict.problems[0].action.contains("recover"), mentions_recovery, "term {term}");
+    }
+}
+
 #[test]
 fn member_without_a_leader_judges_what_it_reaches() {
     for (responding, expected) in [

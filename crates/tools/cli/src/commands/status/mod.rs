@@ -162,8 +162,8 @@ fn print_verdict(status: &Status, verdict: &Verdict, out: &mut Printer) -> Resul
         for peer in &member.reverse_peers {
             let note = format!(
                 "Member {} could not connect to the peer port of member {peer}, so it uses connections that member \
-                 {peer} opens. Check the firewall and the peer URL of member {peer}. After a repair, this note stays \
-                 until one of the two restarts.",
+                 {peer} opens. Check the firewall and the peer URL of member {peer}. This note also stays after a \
+                 repair or a past partition, and then needs no action.",
                 member.id
             );
             out.line(&format!("\n{}", fit(&note)))?;
