@@ -1,4 +1,7 @@
 //! Lets the service describe the node's symptoms to operators.
+//!
+//! A *symptom* is a lasting fault that the node (the task that runs raft) observes. The service
+//! turns it into a *problem* by adding a message and the action that clears the fault.
 
 use std::fmt;
 

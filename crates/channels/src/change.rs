@@ -19,10 +19,10 @@ use crate::Rejection;
 pub enum ClusterChange {
     /// Adds a learner, which becomes a voter when it has caught up.
     ///
-    /// For a known ID, this changes the member's URLs, unlike `Handle::add_member`.
+    /// If a member with this ID exists, its URLs are changed. `Handle::add_member` fails instead.
     Add(Member),
     /// Records the URLs at which an existing member already listens. The log may still list another
-    /// member there, because machines can swap their addresses.
+    /// member at those URLs, because machines can swap their addresses.
     Move(Member),
     /// Adds a learner whose ID the leader chooses.
     Join(JoinRequest),
@@ -39,7 +39,7 @@ pub enum ClusterChange {
 /// A retry from the same data directory gets the same ID.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinRequest {
-    /// The preferred ID, or 0. The leader chooses another one if it has been used.
+    /// The preferred ID, or 0. The leader chooses another ID if this one has ever been used.
     pub id: MemberId,
     /// The new member's peer URLs.
     pub urls: Vec<PeerUrl>,
@@ -47,7 +47,8 @@ pub struct JoinRequest {
     pub stays_learner: bool,
     /// The data directory. `None` if an operator adds the member before its first start.
     pub directory: Option<JoinerDirectory>,
-    /// The unreachable member at these URLs that has lost its data. The same log entry removes it.
+    /// The member that ran at these URLs until it lost its data, and is now unreachable. One log
+    /// entry removes that member and adds the new one.
     pub replaces: Option<MemberId>,
 }
 
@@ -207,17 +208,18 @@ pub enum Conflict {
 /// higher priority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum LeaderPriority {
-    /// Its disk hangs, while the others commit entries.
+    /// The member's disk hangs, while the other members commit entries.
     HungDisk,
-    /// Its service hangs. Only the member itself knows that, so it is never sent to a peer.
+    /// The member's state machine hangs. Only the member itself knows that, so this value is never
+    /// sent to a peer.
     HungService,
-    /// Its disk is full.
+    /// The member's disk is full.
     FullDisk,
-    /// It has failed an integrity check, and cannot repair the fault while it runs.
+    /// The member has failed an integrity check, and cannot repair the fault while it runs.
     Finding,
-    /// Its disk is much slower than those of a majority.
+    /// The member's disk is much slower than those of a majority.
     SlowDisk,
-    /// It is healthy, but has `Options::is_last_resort`.
+    /// The member is healthy, but has `Options::is_last_resort`.
     LastResort,
     /// None of the above applies.
     #[serde(rename = "Fit")]

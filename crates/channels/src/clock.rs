@@ -1,9 +1,11 @@
-//! The cluster's time. The leader puts it into each entry with writes, and into each message to a
-//! follower. In between, each member adds the locally elapsed time to the last time that it has
+//! The cluster's time, which the leader sets.
+//!
+//! The leader puts its time into each entry with writes, and into each message to a follower.
+//! Between messages, each member adds the locally elapsed time to the last time that it has
 //! received.
 //!
-//! A follower is always slightly behind the leader, because messages take time. So a new leader
-//! that continues from its own count never makes time pass too fast. See
+//! A follower is always slightly behind the leader, because messages take time. So a follower that
+//! becomes the leader and continues from its own reading never makes time pass too fast. See
 //! `docs/design/store/time.md`.
 
 use std::time::Duration;
@@ -17,12 +19,12 @@ use tracing::warn;
 /// without a raft tick or a message from the leader, the member was paused or cut off.
 const SILENCE_MILLIS_MAX: u64 = 1000;
 
-/// The Unix time jumps back only if it is further ahead than this. A smaller error is *slewed*: the
-/// leader removes 1 ms of it per tick.
+/// The cluster's Unix time jumps back only if it is more than this far ahead of the system clocks.
+/// A smaller error is *slewed*: the leader removes 1 ms of it per tick.
 const SLEWED_MILLIS_MAX: u64 = 1000;
 
-/// The leader uses its own system clock if it is this close to the median. The peers' clocks are
-/// known less precisely.
+/// The leader uses its own system clock if it is this close to the median of all members' clocks.
+/// It prefers its own clock because it knows the peers' clocks less precisely.
 const AGREEMENT_MILLIS: u64 = 100;
 
 /// A smaller error comes from rounding, and is not corrected.
@@ -82,12 +84,12 @@ struct Reading {
     /// The time at `read_at`.
     time: Timestamp,
     read_at: Instant,
-    /// The clock of the last applied entry.
+    /// The `clock_millis` of the last applied entry.
     applied_millis: u64,
-    /// The lower bound for what readers get, because they may have seen this time already. Slewing
-    /// or a delayed message can set `time` slightly below it.
+    /// The lower bound for `Clock::now`, because a reader may have seen this time already.
+    /// Slewing or a delayed message can set `time` slightly below the floor.
     floor: Timestamp,
-    /// The newest message from a leader.
+    /// When the newest message from a leader was sent.
     newest_message: SentAt,
 }
 
@@ -137,8 +139,8 @@ impl Clock {
         reading.role = role;
     }
 
-    /// Takes the time from a message of the leader of `term`, unless a later message has overtaken
-    /// it.
+    /// Adopts the time in a message from the leader of `term`. Does nothing if a message that was
+    /// sent later has already arrived.
     pub fn follow(&self, term: u64, time: Timestamp) {
         let mut reading = self.0.lock();
         let sent_at = SentAt { term, clock_millis: time.clock_millis };
@@ -149,7 +151,7 @@ impl Clock {
         let mut floor = reading.now().advance_to(time);
         if term > reading.newest_message.term {
             // Each member's clock stood still for a different time during the election. Adopt the
-            // new leader's, even if it is behind.
+            // new leader's clock, even if it is behind this member's.
             floor.clock_millis = 0;
         }
         reading.time = Timestamp { clock_millis: time.clock_millis.max(reading.applied_millis), ..time };
@@ -229,8 +231,10 @@ impl Reading {
     }
 }
 
-/// Returns the median of the system clocks, of which the first is the leader's. The `current` time
-/// breaks a tie, so one wrong clock of two has no effect either.
+/// Returns the median of the system clocks, of which the first is the leader's.
+///
+/// If the number of clocks is even, the `current` time breaks the tie. So a single wrong clock has
+/// no effect, even in a cluster of two members.
 fn agreed_millis(mut clocks: Vec<u64>, current: u64) -> u64 {
     let own = clocks.first().copied().unwrap_or(current);
     if clocks.len().is_multiple_of(2) {

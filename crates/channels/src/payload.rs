@@ -21,10 +21,10 @@ use raftkv_base::rare_paths::Threshold;
 use crate::clock::{Stamp, Timestamp};
 use crate::{COMMAND_BYTES_MAX, RequestId};
 
-/// The longest command that shares an entry, in bytes.
+/// The size limit of a command that shares an entry with other commands, in bytes.
 ///
-/// A longer command has its own entry. The service can then keep a slice of it, such as a large
-/// value, without also keeping other commands in memory.
+/// A longer command has its own entry. The service can then keep a slice of that command, such as a
+/// large value, without also keeping other commands in memory.
 pub const SHARED_COMMAND_BYTES_MAX: usize = 4 << 10;
 
 /// The maximum total size of the commands in a shared entry. An entry is sent in one message.
@@ -85,7 +85,8 @@ impl Payload {
         Payload { context: context.freeze(), data: data.freeze() }
     }
 
-    /// Reads the writes of an entry. Returns `None` if [`Payload::pack`] could not have made it.
+    /// Reads the writes of an entry. Returns `None` if the bytes are not a possible output of
+    /// [`Payload::pack`].
     pub fn read(context: Bytes, data: Bytes) -> Option<Self> {
         let is_one = context.len() == STAMP_BYTES + RequestId::BYTES && data.len() <= COMMAND_BYTES_MAX;
         let payload = Payload { context, data };

@@ -1,4 +1,7 @@
-//! What the applier, the node and the handles share about the memory, the disk and the links.
+//! Resource usage of this member: its memory, its disk space and its latencies.
+//!
+//! The node (the task that runs raft), the applier (the task that runs the state machine) and the
+//! clients' handles share these figures.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -20,7 +23,8 @@ pub struct Usage {
     pub disk: Mutex<DiskSpace>,
     /// Whether the disk was hung at the last tick.
     pub is_disk_hung: AtomicBool,
-    /// The recent delays. The node updates them once per second.
+    /// The recent latencies of the disk, the process and the links to the peers. The node updates
+    /// them once per second.
     pub delays: Mutex<Delays>,
 }
 
