@@ -1,12 +1,13 @@
 //! Sends concurrent reads and writes to the node together.
 //!
-//! The node has its own thread, and waking it costs about as much as serving an HTTP request. A
-//! read also starts a round of heartbeats, which the reads just behind it cannot share.
+//! The *node*, the task that runs raft, has its own thread. Waking that thread costs about as much
+//! as serving an HTTP request. A read also starts a round of heartbeats, and a read that arrives
+//! just afterward must wait for the next round.
 //!
-//! For example, a worker finds requests on 32 sockets. The first request wakes the batcher's task,
-//! which moves to the end of the worker's run queue. When its turn comes, the other 31 requests
-//! have been parsed, and all of them share one wake-up and one round of heartbeats. There is no
-//! timer: a batch never waits for a request that has yet to arrive.
+//! For example, a Tokio worker thread finds requests on 32 sockets. The first request wakes the
+//! batcher's task, which moves to the end of the worker's run queue. When the task runs again, the
+//! other 31 requests have been parsed, and all 32 share one wake-up and one round of heartbeats.
+//! There is no timer: a batch never waits for a request that has yet to arrive.
 
 use std::future::poll_fn;
 use std::iter;
@@ -49,7 +50,8 @@ fn reject<A>(request: Request<A>, why: Rejection) {
     }
 }
 
-/// Moves this task to the end of the run queue. Tokio's `yield_now` would also poll the kernel.
+/// Moves this task to the end of the run queue. Tokio's `yield_now` would also poll the kernel for
+/// I/O events, which a batch does not need.
 async fn yield_to_runnable_tasks() {
     let mut has_yielded = false;
     poll_fn(|cx| {

@@ -40,8 +40,9 @@ impl<S> fmt::Debug for Prepared<S> {
 impl<S: StateMachine> Prepared<S> {
     /// Opens or creates the data directory and binds the peer port, without starting raft.
     ///
-    /// An empty member waits here until it can join a cluster, or until enough of the listed
-    /// members are empty, too. So start the members of a new cluster concurrently.
+    /// A member with an empty data directory waits here until it can join a cluster, or until
+    /// enough of the listed members are empty, too. So start the members of a new cluster
+    /// concurrently.
     ///
     /// # Errors
     ///
@@ -86,7 +87,8 @@ impl<S: StateMachine> Prepared<S> {
         let started: Started<S> = tokio::select! {
             biased;
             started = startup::open(&options.startup, &options.settings, &data_dir, &environment) => started?,
-            // Stop waiting for a cluster if the volume with the real data is mounted late.
+            // The volume with the member's real data may be mounted late, over the directory that
+            // was opened. Fail in that case, instead of waiting for a cluster.
             error = data_dir.clone().watch(DataDir::check_path_at_startup) => return Err(error.into()),
         };
         wait_reason.send_replace(None);
@@ -124,8 +126,8 @@ impl<S: StateMachine> Prepared<S> {
 
     /// Creates or replaces a file of the application in the data directory, atomically and durably.
     ///
-    /// The file goes into the directory that this member has opened, even if its path now leads to
-    /// another one. The `name` must differ from those of the log's own files.
+    /// The file goes into the directory that this member has opened, even if the same path now
+    /// leads to another directory. The `name` must differ from the names of the log's own files.
     ///
     /// # Errors
     ///
@@ -136,7 +138,8 @@ impl<S: StateMachine> Prepared<S> {
     }
 }
 
-/// Locks the data directory. A process that was just killed may hold it a moment longer.
+/// Locks the data directory. It retries, because a process that was just killed may hold the lock a
+/// moment longer.
 async fn lock(options: &Options) -> Result<DirectoryLock, StartError> {
     let deadline = Instant::now() + raftkv_net::RETRY_TIMEOUT;
     loop {

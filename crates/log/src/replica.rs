@@ -83,7 +83,8 @@ impl<S: StateMachine> Replica<S> {
         Prepared::new(options, Arc::default()).await?.start()
     }
 
-    /// Supervises the two tasks of a member. `replaced` is as for [`run`].
+    /// Supervises the two tasks of a member. `replaced` completes if the data directory is no
+    /// longer this member's.
     pub(crate) fn new(
         handle: Handle<S>,
         node: JoinHandle<Result<(), node::Stopped>>,
@@ -137,13 +138,13 @@ async fn run(
     tokio::select! {
         biased;
         outcome = blocking::finished(&mut node) => match outcome {
-            // The node stops when the applier does, and the applier has the cause.
+            // The node stops when the applier does, so the applier's result has the cause.
             Err(node::Stopped::ServiceGone(_)) | Ok(()) => Ok(blocking::finished(applier).await?),
             Err(stopped) => Err(stopped.into()),
         },
         outcome = blocking::finished(&mut applier) => {
             outcome?;
-            // The commits end only when the node has ended.
+            // The applier ends without an error only after the node has closed the commit channel.
             Ok(blocking::finished(node).await?)
         }
         error = replaced => {

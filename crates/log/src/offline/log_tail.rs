@@ -31,7 +31,7 @@ pub enum EntryContent {
     Empty,
     /// Commands for the state machine.
     Commands(Vec<Vec<u8>>),
-    /// A description of what the log records for itself, such as a membership change.
+    /// A description of an entry that is not for the state machine, such as a membership change.
     Internal(String),
 }
 

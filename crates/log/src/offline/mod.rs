@@ -55,9 +55,9 @@ pub fn begin_restore(data_dir: &Path) -> Result<(), StartError> {
 
 /// Creates the data directory of a new cluster from a backup, and returns the restored state.
 ///
-/// `own` is the only member. Its first start may give it another address. `prepare` may adjust the
-/// state before it is written. For a file from [`Backup::write`](crate::Backup::write), pass
-/// [`Trailer::Forbidden`].
+/// `own` is the only member of the new cluster, and may get another address at its first start.
+/// `prepare` may adjust the state before it is written. For a file from
+/// [`Backup::write`](crate::Backup::write), pass [`Trailer::Forbidden`].
 ///
 /// # Errors
 ///
@@ -88,13 +88,16 @@ pub fn restore<S: StateMachine, E: From<StartError>>(
     Ok(state)
 }
 
-/// The log position of a state that [`create`] writes. It follows the position of an empty cluster,
-/// so a member that joins gets a snapshot.
+/// The log position of a state that [`create`] writes.
+///
+/// It is later than the position of an empty cluster. A member that joins therefore gets a
+/// snapshot, which it needs because no log entry contains the state.
 pub const CREATED: LogPosition = LogPosition { term: BOOTSTRAP.term + 1, index: BOOTSTRAP.index + 1 };
 
-/// Like [`restore`], for a state that the caller has built at [`CREATED`]. Versions with an older
-/// command format cannot join the cluster, because they might misread that state. `members` are
-/// those of the cluster that the state comes from.
+/// Like [`restore`], for a state that the caller has built at [`CREATED`].
+///
+/// `members` are the members of the cluster that the state comes from. Versions with an older
+/// command format cannot join the new cluster, because they might misread the state.
 ///
 /// # Errors
 ///
@@ -130,7 +133,7 @@ pub struct DirectoryContents {
     pub entries: Option<(u64, LogPosition)>,
     /// The number of log segments.
     pub segments: usize,
-    /// Why no later entries can be read.
+    /// The error that has ended the scan of the log, if any. No later entries can be read.
     pub corruption: Option<wal::Error>,
     /// The position and the path of each snapshot, oldest first.
     pub snapshots: Vec<(LogPosition, PathBuf)>,
@@ -158,7 +161,8 @@ pub fn contents(data_dir: &Path) -> Result<DirectoryContents, wal::Error> {
     Ok(DirectoryContents { entries: bounds, segments, corruption, snapshots })
 }
 
-/// Loads a data directory as a start does, but leaves it unchanged, and ignores its marks.
+/// Checks that a member could load a data directory, without changing the directory. Its marks are
+/// ignored.
 ///
 /// # Errors
 ///
@@ -167,7 +171,8 @@ pub fn check_start<S: StateMachine>(data_dir: &Path) -> Result<(), StartError> {
     real_dir(data_dir)?.check_start::<S>()
 }
 
-/// Returns why a member with corrupt files could not move them aside, and what the operator must do.
+/// Returns what would keep a member from moving its corrupt files aside, and what the operator must
+/// do about it. Returns `None` if there is no obstacle.
 ///
 /// # Errors
 ///
@@ -222,7 +227,7 @@ pub fn clear_marks(data_dir: &Path) -> Result<(), wal::Error> {
     Ok(Mark::clear_all(dir.disk.as_ref(), data_dir)?)
 }
 
-/// Fails if the directory has only a part of its files.
+/// Fails if a mark says that an operation on the directory is unfinished, so files may be missing.
 fn check_is_whole(data_dir: &Path) -> Result<(), wal::Error> {
     let Some(marked) = marked(data_dir)? else { return Ok(()) };
     match marked.mark.remedy() {
@@ -231,7 +236,8 @@ fn check_is_whole(data_dir: &Path) -> Result<(), wal::Error> {
     }
 }
 
-/// Locks a directory and holds it open, so that a volume that is mounted later stays unchanged.
+/// Locks a directory and holds it open. If a volume is later mounted at `path`, writes still go to
+/// the original directory, and leave the volume unchanged.
 fn locked_dir(path: &Path) -> Result<DataDir, wal::Error> {
     let dir = real_dir(path)?;
     let disk = LockedDisk::new(DirectoryLock::take(path)?, path, Durability::Durable)?;

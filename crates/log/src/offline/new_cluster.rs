@@ -1,4 +1,5 @@
-//! Writes the data directory of a restored or recovered cluster. The caller holds its lock.
+//! Writes the data directory of a restored or recovered cluster. The caller must hold the
+//! directory's lock.
 //!
 //! The new cluster has one member and a new cluster ID. Its directory holds a snapshot of the
 //! state, and an empty log that begins after it. During a restore, the file
@@ -56,8 +57,9 @@ impl NewCluster<'_> {
     fn mark_and_clear(&self) -> Result<(), wal::Error> {
         let NewCluster { disk, data_dir, .. } = self;
         Mark::UnfinishedRestore.set(disk.as_ref(), data_dir, "")?;
-        // A restore writes the identity last. So if there is one, an operator may have put a
-        // member's files back after the restore failed. Move them aside instead of deleting them.
+        // A restore writes the identity file last. So if that file exists, an operator may have put
+        // a member's files back after the restore failed. Move the files aside instead of deleting
+        // them.
         if disk.size(&data_dir.join(LOG_DIR).join(IDENTITY))?.is_some()
             || matches!(
                 DirectoryIdentity::load(disk.as_ref(), data_dir),
@@ -74,8 +76,11 @@ impl NewCluster<'_> {
         Ok(())
     }
 
-    /// Creates the data directory of a new cluster from what the member with this `identity` has
-    /// salvaged. That member keeps its ID and URLs, and the IDs of the others are not used again.
+    /// Creates the data directory of a new cluster from the state that was salvaged from the member
+    /// with this `identity`.
+    ///
+    /// That member keeps its ID and URLs. The other members count as removed, so their IDs are
+    /// never used again.
     pub fn recover<S: StateMachine>(
         &self,
         identity: &DirectoryIdentity,
@@ -92,8 +97,9 @@ impl NewCluster<'_> {
 
     /// Creates the data directory of a new cluster whose only member starts from `state`.
     ///
-    /// The log position and the removed IDs carry over from `from`, and its members become the
-    /// former members. Members of the clusters in `replaces` are told to stop.
+    /// The log position and the removed IDs carry over from `from`. The members in `from` become
+    /// *former members*, whose machines may join without being added first. Members of the clusters
+    /// in `replaces` are told to stop.
     pub fn bootstrap<S: StateMachine>(
         &self,
         own: Member,
@@ -118,7 +124,8 @@ impl NewCluster<'_> {
         let options = wal::Options { dir: data_dir.join(LOG_DIR), segment_bytes };
         let (mut wal, _) = Wal::create(disk.clone(), &options, &initial_members, now_micros, Arc::default())?;
         let write_state = state.snapshot();
-        // The new log has none of the old writes, so it cannot contain duplicates of them.
+        // `SeenRequests` detects duplicate writes. It starts empty, because the new log has none of
+        // the old writes, and so cannot contain duplicates of them.
         let seen = SeenRequests::default();
         let snapshots = Snapshots::open(disk.clone(), data_dir)?;
         snapshots.write(&meta, |out| {

@@ -1,7 +1,7 @@
 //! Checks a state machine's snapshots and its determinism at every log entry.
 //!
-//! The members' own snapshots prove little. They cover few states, most are never restored, and a
-//! member that cannot write one only logs the error and keeps its log.
+//! The snapshots that the members take on their own test little. They cover few states, and most
+//! are never restored. A member that cannot write a snapshot only logs the error and keeps its log.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -40,8 +40,8 @@ pub struct Checker<S> {
     difference: Difference<S>,
     /// The index of the last checked entry.
     checked: u64,
-    /// The first mistake. The members keep running, so that the test fails with this message
-    /// instead of a failed write.
+    /// The message of the first failed check. The members keep running, so that the test fails with
+    /// this message instead of a failed write.
     pub mistake: Option<String>,
 }
 
@@ -58,7 +58,8 @@ impl<S: StateMachine> Checker<S> {
         let mut batch = Vec::new();
         while commits.receive(&mut batch).await {
             for commit in batch.drain(..) {
-                // The lock keeps a test from ending between the result of a write and its check.
+                // Hold the lock across the apply and its check. Otherwise a test could get the
+                // result of a write, and end before the check has run.
                 checker.lock().on_commit(&member, commit);
             }
         }
@@ -86,7 +87,8 @@ impl<S: StateMachine> Checker<S> {
         let result = before.and_then(|copy| {
             // The new state survives a snapshot.
             self.round_trip(member, index)?;
-            // A snapshot from before the entry is not affected by it.
+            // A snapshot that was taken before the entry, but is written after it, does not include
+            // the entry.
             let late = restore(write_later, index - 1).map_err(|error| format!("{SNAPSHOT_IS_LIVE}.\nSo {error}"))?;
             self.compare(&copy.view().state(), &late.view().state(), SNAPSHOT_IS_LIVE)?;
             // The entry has the same effect on a restored copy.

@@ -35,7 +35,8 @@ use crate::wiring::{WireOptions, Wired, wire};
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Members with IDs from 1 that run the real node and WAL, with disks and a network in memory.
+/// A cluster whose members run the real raft node and WAL, with disks and a network in memory.
+/// Member IDs start at 1.
 ///
 /// With `#[tokio::test(start_paused = true)]`, elections take no real time. That needs Tokio's
 /// feature `test-util`.
@@ -80,7 +81,8 @@ impl Machine {
             replay_hook: None,
             path: "/data".into(),
             segment_bytes: SEGMENT_BYTES_MIN,
-            // Even in a short test, members restart and catch up from snapshots.
+            // These limits are low, so that members restart and catch up from snapshots even in a
+            // short test.
             policy: SnapshotPolicy { writes: 10, log_bytes: 4 << 10, ..SnapshotPolicy::default() },
             metrics: Arc::default(),
         }
@@ -315,7 +317,8 @@ impl<S: StateMachine> Drop for TestCluster<S> {
         if !std::thread::panicking() {
             self.report_failures();
         } else if let Some(mistake) = &self.checker.lock().mistake {
-            // A second panic would abort all tests, but the mistake may explain the first one.
+            // A second panic would abort all tests. Print the failed check instead, because it may
+            // explain the first panic.
             eprintln!("{mistake}");
         }
     }
