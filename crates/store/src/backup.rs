@@ -1,4 +1,4 @@
-//! Everything that the backups use of the store.
+//! The parts of the store that the backup crate uses.
 //!
 //! - **Scheduled backups** see a running member through a [`BackupSource`]. It provides snapshots,
 //!   and the [`Journal`] with the changes between them.

@@ -42,8 +42,8 @@ pub const VALUE_BYTES_MAX: usize = 4 << 20;
 /// Largest number of operations in a transaction. Front ends may accept fewer.
 pub const OPS_MAX: usize = 10_000;
 
-/// Largest number of conditions in a transaction: two for each operation, and one for each watched
-/// key of a Redis client.
+/// Largest number of conditions in a transaction. It allows two conditions per operation, and one
+/// per key that a Redis client has passed to `WATCH`.
 pub const COMPARES_MAX: usize = 3 * OPS_MAX;
 
 /// Largest number of conditions on ranges in a transaction. Each may look at all keys.
@@ -73,10 +73,10 @@ pub enum Command<'a> {
     Grant { lease: u64, ttl_millis: u64 },
     /// Ends a lease and deletes its keys.
     Revoke { lease: u64 },
-    /// Restarts the time to live of these leases. A lease that is open stays open.
+    /// Restarts the time to live of these leases. A lease that `OpenLeases` has opened stays open.
     Renew { leases: Vec<u64> },
-    /// Commits what a script has done. If it fails, the rest of its envelope does not run, because
-    /// later scripts have seen its writes.
+    /// Commits what a script has done. If this command fails, the rest of its envelope does not
+    /// run, because the later scripts there have seen this script's writes.
     #[serde(borrow)]
     Script(Box<Script<'a>>),
     /// Limits the size of the history.
@@ -90,26 +90,30 @@ pub enum Command<'a> {
     IssueToken(TokenHash),
     /// Restarts the time to live of these tokens.
     RenewTokens(Vec<TokenHash>),
-    /// Replaces the record of scheduled backups, and changes the journal. It is ignored unless its
-    /// entry has the proposer's `term`, so that a deposed leader cannot interfere with its
-    /// successor.
+    /// Replaces the backup scheduler's replicated state, the `record`, and changes the journal of
+    /// changes that are not archived yet.
+    ///
+    /// The command is ignored unless its entry has the proposer's `term`, so that a deposed leader
+    /// cannot interfere with its successor.
     RecordBackup { term: u64, record: &'a str, journal: Box<JournalChange> },
     /// Ends a token.
     RevokeToken(TokenHash),
-    /// Like `Renew`, but also *opens* the leases: they do not expire until they are closed, and the
-    /// leader renews them in its memory. The TTL of a single key is only renewed.
+    /// Like `Renew`, but also *opens* the leases. The leader renews an open lease in its memory,
+    /// without log entries, and the lease does not expire until it is closed.
+    ///
+    /// The lease that implements the TTL of a single key is renewed, but not opened.
     OpenLeases { leases: Vec<u64> },
-    /// Gives open leases the deadlines from the leader's memory.
+    /// Closes open leases. Each gets its deadline from the leader's memory, and can expire again.
     CloseLeases(Vec<Closing>),
 }
 
-/// The end of a lease's renewals in the leader's memory.
+/// Closes one open lease: the leader stops renewing it in memory, and replicates its deadline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Closing {
     /// The ID of the lease.
     pub lease: u64,
-    /// The index of the entry that has opened the lease. A closing that arrives after another
-    /// opening has no effect.
+    /// The index of the entry that has opened the lease. If a later entry has opened the lease
+    /// again, this closing has no effect.
     pub opening: u64,
     /// When the lease expires.
     pub deadline: ClusterInstant,
@@ -118,9 +122,10 @@ pub struct Closing {
 /// The effects of a script that a member has run on a copy of the state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Script<'a> {
-    /// The cluster's time when the script began. Its TTLs start then.
+    /// The cluster's time when the script began. The TTLs that the script sets count from this
+    /// time.
     pub log_time: Timestamp,
-    /// Its writes, on the condition that the keys that it has read are unchanged.
+    /// The script's writes, on the condition that the keys that it has read are unchanged.
     #[serde(borrow)]
     pub block: Block<'a>,
     /// The keys that the members reserve for the script's next attempt if a condition fails.
@@ -131,18 +136,20 @@ pub struct Script<'a> {
 /// have run again. A claim is not part of the replicated state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claim {
-    /// Identifies the queue of the scripts. Its next successful commit releases the claim.
+    /// Identifies the queue that runs the scripts. That queue's next successful commit releases the
+    /// claim.
     pub id: u64,
     /// The claim covers the keys of this many conditions, from the start of the script's block.
     pub conditions: u32,
-    /// The claim ends after this time, because its member may fail.
+    /// The claim ends after this time, because the member that holds it may crash.
     pub timeout_millis: u32,
 }
 
 /// Runs `then` if all compares hold, and `or_else` otherwise.
 ///
-/// A nested transaction is a later block that [`Op::Txn`] refers to. So a decoder needs no
-/// recursion, which a hostile command could use to overflow the stack of all members.
+/// A nested transaction is a later block that [`Op::Txn`] refers to. The list of blocks is flat, so
+/// a decoder needs no recursion. Otherwise a hostile command could overflow the stack of every
+/// member.
 ///
 /// ```text
 /// if A { x; if B { y } } else { z }
@@ -257,9 +264,11 @@ pub enum LeaseOption {
     Keep { must_exist: bool },
     /// Attaches the key to this lease, which must exist.
     Lease(u64),
-    /// A lease of this key alone, which ends when the key is written again.
+    /// Gives the key a lease of its own with this TTL. The lease ends when the key is written
+    /// again.
     TtlMillis(u64),
-    /// Like `TtlMillis`, until this Unix time of the cluster. If it has passed, the key is deleted.
+    /// Like `TtlMillis`, but the key expires at this Unix time of the cluster. If that time has
+    /// passed, the key is deleted.
     UnixMillis(u64),
 }
 

@@ -5,9 +5,10 @@
 //!   front end ──▶ Session ──command──▶ raftkv_log ──commit──▶ Store
 //! ```
 //!
-//! A front end translates a request into a call on a [`Session`]. A write becomes a [`command`] in
-//! the replicated log, and every member applies it to its [`state`]. A read waits at a read barrier
-//! and then uses the local store.
+//! A front end (HTTP, etcd or Redis) translates a request into a call on a [`Session`]. A write
+//! becomes a [`command`] in the replicated log, and every member applies it to its [`state`]. A
+//! read waits at a *read barrier*, until this member has applied all acknowledged writes, and then
+//! uses the local store.
 //!
 //! All decisions about ordering, consistency and time are made in this crate, where the simulation
 //! tests them. Front ends use the names at the crate root. The backup crate mainly uses

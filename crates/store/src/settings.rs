@@ -1,5 +1,7 @@
-//! The flags that all voters share, and how the status shows them. [`raftkv_log::settings`] has the
-//! rule that selects the value in effect.
+//! The flags that all voters share, and how the status shows them.
+//!
+//! Each voter announces its own value of such a flag. [`raftkv_log::settings`] has the rule that
+//! selects the value in effect.
 //!
 //! The names and the units are in the log, so they must never change.
 
@@ -13,10 +15,10 @@ use tracing::{info, warn};
 
 /// 1 if the member has a target for scheduled backups, or else 0.
 pub const BACKUP_TO: &str = "backup-to";
-/// The fingerprint of the member's public keys, or 0 without any. So the value in effect is 0 only
-/// if no voter has any.
+/// The fingerprint of the public keys for which the member encrypts backups, or 0 without any keys.
+/// The largest value takes effect, so that value is 0 only if no voter has keys.
 pub const BACKUP_RECIPIENTS: &str = "backup-recipients";
-/// The milliseconds for which a moment stays restorable.
+/// The milliseconds for which the backups can restore a past state.
 pub const BACKUP_RETENTION: &str = "backup-retention";
 /// 0 if the member allows unencrypted backups, or else 1. The flag is inverted because the largest
 /// value among the voters takes effect, and that must be the safe choice.
@@ -33,7 +35,7 @@ const BACKUPS: &[Definition] = &[
     (BACKUP_ALLOW_PLAINTEXT, |value| (value == 0).to_string()),
 ];
 
-/// Describes all shared settings. It leaves out those of the backups if no voter takes any.
+/// Describes all shared settings. The backup settings are left out if no voter takes backups.
 pub fn statuses(settings: &SharedSettings) -> Vec<SettingStatus> {
     let backups = if settings.value(BACKUP_TO) == Some(0) { &[] } else { BACKUPS };
     GENERAL.iter().chain(backups).filter_map(|definition| status_of(settings, *definition)).collect()

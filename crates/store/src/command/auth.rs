@@ -64,7 +64,8 @@ pub enum Access {
     ReadWrite,
 }
 
-/// The keys of a permission. Unlike a [`KeyRange`], it has only one form for each set of keys.
+/// The key range of a permission. Unlike a [`KeyRange`], it has only one form for each set of keys,
+/// so equal ranges compare as equal.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Bounds {
     /// The first key of the range.
@@ -87,7 +88,7 @@ impl Bounds {
         self.end.as_ref().is_some_and(|end| *end <= self.start)
     }
 
-    /// Returns the same keys as a single key or a prefix, if they are one.
+    /// Converts the bounds to a [`KeyRange`], which is a single key or a prefix where possible.
     pub fn to_range(&self) -> KeyRange<'static> {
         match &self.end {
             None if self.start == Bounds::FIRST_KEY => KeyRange::ALL,

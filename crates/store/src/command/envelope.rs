@@ -25,14 +25,15 @@ pub struct Envelope<'a> {
     #[serde(with = "serde_bytes")]
     pub idempotency_key: Option<&'a [u8]>,
     /// Whether the commands share the largest work limit, `Cost::LONG`. A work limit bounds the
-    /// keys that they visit and the bytes that they copy. A member proposes only one long envelope
-    /// at a time, so that ordinary commands never wait behind many.
+    /// keys that the commands visit and the bytes that they copy. A member proposes only one long
+    /// envelope at a time, so that ordinary commands never wait behind many long ones.
     pub is_long: bool,
     /// The commands, in order.
     pub commands: SmallVec<[Command<'a>; 1]>,
 }
 
-/// Why this version cannot apply an envelope from the log. The member stops before its entry.
+/// Why this version cannot apply an envelope from the log. The member stops without applying the
+/// entry that holds the envelope.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum DecodeError {
@@ -51,8 +52,8 @@ impl<'a> From<Command<'a>> for Envelope<'a> {
 }
 
 impl<'a> Envelope<'a> {
-    /// Encodes the envelope for the log. Returns `None` if it exceeds a limit, so every member can
-    /// decode the result.
+    /// Encodes the envelope for the log. Returns `None` if the envelope exceeds a limit, because
+    /// the members would refuse to decode it.
     pub fn encode(&self) -> Option<Bytes> {
         if !self.is_valid() {
             return None;

@@ -1,8 +1,11 @@
 //! The command format: the first byte of an encoded envelope.
 //!
-//! A version that adds a command gives it a new format, which the leader rejects until all members
-//! are upgraded. To test that before there is such a version, a debug build acts as one if
-//! `RAFTKV_TEST_NEXT_FORMAT` is set. Its new command is a transaction that puts `next-format`.
+//! A version that adds a command gives that command a new format number. The leader rejects such
+//! commands until all members are upgraded.
+//!
+//! To test this before such a version exists, a debug build acts as the next version if
+//! `RAFTKV_TEST_NEXT_FORMAT` is set. Its new command is a transaction that puts the key
+//! `next-format`.
 
 use std::env;
 use std::sync::LazyLock;
@@ -31,8 +34,9 @@ pub fn required_by(commands: &[Command<'_>]) -> u8 {
 
 /// Returns the format that has introduced a command.
 ///
-/// These matches have no default. If a new variant got an old format, the leader would accept it
-/// during an upgrade, and the members that are not upgraded yet would stop.
+/// These matches have no wildcard arm, so that each new variant needs a decision. If a new variant
+/// got an old format, the leader would accept it during an upgrade, and the members that are not
+/// upgraded yet would stop.
 fn format_of_command(command: &Command<'_>) -> u8 {
     match command {
         Command::Txn(_) | Command::Script(_) => {

@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 pub enum JournalChange {
     /// Leaves the journal as it is.
     None,
-    /// Discards all records, and records up to `bytes_max` from now on. 0 turns the journal off.
+    /// Discards all records, and starts recording with a size limit of `bytes_max`. A limit of 0
+    /// turns the journal off.
     Reset { bytes_max: u64 },
     /// Discards the records before this position, because they are archived.
     Release(JournalPosition),
@@ -33,9 +34,11 @@ pub struct JournalPosition {
     /// The time at which the revision was written.
     pub revision_millis: u64,
     /// The log index and the Unix time of the last entry at which the leader set the cluster's time
-    /// back, or zeros. A restore to a time needs it, because times only ascend from that entry on.
+    /// back, or zeros. A restore to a time needs this, because times are known to ascend only from
+    /// that entry on.
     pub step_back: (u64, u64),
-    /// The hash of the log through the entry. It differs between any two histories.
+    /// The hash of the log up to and including the entry. It tells apart two logs that have
+    /// diverged.
     pub log_hash: u64,
     /// The hash of all keys.
     pub content_hash: u64,

@@ -29,7 +29,7 @@ impl KeyRange<'_> {
 
     /// Returns the keys from `start` on that come before `end`, or all from `start` on.
     pub fn between(start: Vec<u8>, end: Option<Vec<u8>>) -> KeyRange<'static> {
-        // Watchers of a prefix are found faster.
+        // Prefer a prefix to an equal span, because the watchers of a prefix are found faster.
         match end {
             Some(end) if prefix_end(&start).as_ref() == Some(&end) => KeyRange::Prefix(start.into()),
             end => KeyRange::Span { start: start.into(), end: end.map(Cow::Owned) },

@@ -63,7 +63,7 @@ impl BackupSource {
     }
 
     /// Returns the cluster's monotonic clock, which never runs faster than real time. Unlike the
-    /// store's clock, it also runs while the cluster is idle.
+    /// store's clock, which advances only with log entries, it also runs while the cluster is idle.
     pub fn clock_millis(&self) -> u64 {
         self.0.log.now().clock_millis
     }
@@ -78,7 +78,8 @@ impl BackupSource {
         self.0.size_bytes()
     }
 
-    /// Returns by how much the history exceeds its minimum. Snapshots contain it, unlike backups.
+    /// Returns by how many bytes the history exceeds `HISTORY_BYTES_MIN`. Snapshots contain those
+    /// bytes, but backups do not.
     pub fn long_history_bytes(&self) -> u64 {
         self.0.log.read_stale(|store| store.summary().history_memory_bytes).saturating_sub(HISTORY_BYTES_MIN.get())
     }
@@ -88,18 +89,20 @@ impl BackupSource {
         self.0.log.read_stale(|store| store.summary().journal)
     }
 
-    /// Returns those changes. Fails while this member loads a snapshot.
+    /// Returns the changes that are waiting for the archive. Fails while this member loads a
+    /// snapshot.
     pub fn read_journal(&self) -> Result<JournalCopy, Error> {
         self.0.log.read_stale(|store| Ok(store.loaded()?.copy_journal()))
     }
 
-    /// Returns the limit with which to start the journal. It may grow as large as the history.
+    /// Returns the size limit with which to start the journal. The journal may grow as large as the
+    /// history.
     pub fn journal_bytes_max(&self) -> u64 {
         self.read_settings(|settings| settings.value(HISTORY_BYTES)).unwrap_or(0).max(HISTORY_BYTES_MIN.get())
     }
 
-    /// Whether the journal exceeds the limit on which the voters agree. It keeps the limit with
-    /// which it has started, but a smaller voter may have joined since.
+    /// Whether the journal exceeds the limit on which the voters agree. The journal keeps the limit
+    /// with which it has started, but a voter with less memory may have joined since.
     pub fn is_journal_too_large(&self) -> bool {
         let is_agreed = self.read_settings(|settings| settings.agreed(HISTORY_BYTES)).is_some();
         is_agreed && self.journal().size_bytes > self.journal_bytes_max()

@@ -1,8 +1,8 @@
-//! Tells a client what its user lacks for a request.
+//! Tells a client which permission its user lacks for a request.
 //!
-//! A [`Denial`] has no details, because it is also a stored result, and the clients of etcd and
-//! Redis match its text. A front end that wants them lends a [`DenialNote`] to the session of one
-//! request.
+//! A [`Denial`] has no details, for two reasons: it is stored as the result for retries, and the
+//! clients of etcd and Redis match its text. A front end that wants the details lends a
+//! [`DenialNote`] to the session of one request.
 
 use super::session::{DenialNote, Session};
 use crate::state::{Denial, Requirement, State};
@@ -21,8 +21,9 @@ impl<'a> Session<'a> {
 
     /// Returns the message for a denial of this session, with the user and what the user lacks.
     ///
-    /// It names only the user if the denial came from another task, as when a permission is revoked
-    /// while a write is in the log.
+    /// The message names only the user if the denial came from another task, which leaves no note.
+    /// That happens when a permission is revoked after a write was proposed, but before it is
+    /// applied.
     pub fn explain(&self, denial: Denial) -> String {
         let lack = self.denial_note.and_then(|DenialNote(note)| note.lock().clone());
         match (denial, self.caller.user(), lack) {

@@ -29,8 +29,8 @@ pub enum Error {
     /// The store is larger than its quota.
     #[error("not applied: the store is full; `raftkv status` shows what fills it, and how to raise the quota")]
     StoreFull,
-    /// The store is too large for this member's memory, and a deletion takes memory before it frees
-    /// any.
+    /// The store is too large for this member's memory, and a deletion needs additional memory
+    /// before it frees any.
     #[error(
         "not applied: this member lacks the memory for such a large deletion; delete at most {keys_max} keys at \
          once, or give the member more memory"
@@ -93,8 +93,8 @@ impl From<Loading> for Error {
 }
 
 impl Error {
-    /// Whether a disk is full. Unlike the log's other rejections, this leaves reads and deletions
-    /// working.
+    /// Whether a write was rejected because a disk is full. Unlike after the log's other
+    /// rejections, reads and deletions still work.
     pub(super) fn is_disk_full(self) -> bool {
         matches!(self, Error::NotApplied(Rejection::DiskFull { .. }))
     }

@@ -29,7 +29,8 @@ pub async fn run(log: &Handle<Store>, term: u64) {
         });
         let wait = match due {
             None => Duration::MAX,
-            // The first entry of a term starts the grace period of the leases, so it is due now.
+            // A new leader extends the leases by a grace period, which starts with the first entry
+            // of its term. So that entry is due now.
             Some(_) if is_new_term => Duration::ZERO,
             Some(due) => Duration::from_millis(due.millis_since(now)),
         };
@@ -57,7 +58,8 @@ fn history_limit(log: &Handle<Store>) -> Option<u64> {
 /// Returns the history limit from the voters' settings, or `None` if the store needs no change.
 fn new_history_limit(log: &Handle<Store>) -> Option<u64> {
     let current = history_limit(log)?;
-    // A lower limit drops changes for good, so it waits until all voters' values are known.
+    // A lower limit drops changes for good, so it takes effect only once all voters have announced
+    // their values.
     let limit = log.read_settings(|settings| match settings.value(HISTORY_BYTES) {
         Some(higher) if higher > current => Some(higher),
         _ => settings.agreed(HISTORY_BYTES),
@@ -78,7 +80,8 @@ async fn limit_history(log: &Handle<Store>) {
     }
 }
 
-/// Writes an envelope in the leader's own name. It pauses after a failure, so the caller may retry.
+/// Writes an envelope in the leader's own name. After a failure it sleeps, so the caller can retry
+/// in a loop without spinning.
 pub async fn propose(log: &Handle<Store>, envelope: Envelope<'_>) {
     if let Err(error) = log.write(envelope.encode().expect("the envelope is small")).await {
         debug!(%error, "the leader cannot write its own entry; retrying");

@@ -34,8 +34,8 @@ impl Retry {
         match proposed {
             // The results end before the first deferred command.
             Ok(applied) if position >= applied.output.len() => Some(Retry::Long),
-            // An envelope takes space if any of its commands does. A command with another effect on
-            // space may be accepted alone.
+            // An envelope counts as taking space if any of its commands does. If this command's own
+            // effect on space is different, a full disk may accept the command alone.
             Err(error) if error.is_disk_full() && envelope.commands[position].space() != envelope.space() => {
                 Some(Retry::Separately)
             }

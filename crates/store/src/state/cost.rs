@@ -4,8 +4,9 @@
 //! store counts keys and bytes while it works, and stops at a limit. It never measures time,
 //! because all members must stop at the same step. See `docs/design/limits.md`.
 //!
-//! A command first runs with a small, *ordinary* limit. If it exceeds that, the store rolls it
-//! back, and its member proposes it again in a *long* envelope, with the limit [`Cost::LONG`].
+//! A command first runs with a small, *ordinary* limit. If the command exceeds that limit, the
+//! store rolls it back. The member that proposed it then proposes it again in a *long* envelope,
+//! which has the limit [`Cost::LONG`].
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -87,7 +88,7 @@ impl WorkLimit {
         self.max.bytes.saturating_sub(self.bytes.get())
     }
 
-    /// Counts visited keys. Once it has failed, all later calls fail.
+    /// Counts visited keys. After one call has exceeded the limit, all later calls fail, too.
     pub fn visit(&self, keys: usize) -> Result<(), ApplyError> {
         self.keys.set(self.keys.get() + keys);
         if self.keys.get() > self.max.keys {

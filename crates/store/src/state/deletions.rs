@@ -4,10 +4,10 @@
 //! the store can still prove that a range has not changed since an old revision. A watcher of that
 //! range can then continue, although the history has dropped the revision.
 //!
-//! The summary is a set of disjoint key spans, each with the revision of its last deletion. When it
-//! is full, the neighbors with the longest common prefix are merged. A busy directory then becomes
-//! one span, and a quiet one beside it stays outside. The summary may report a deletion where there
-//! was none, but it never misses one.
+//! The summary is a set of disjoint key spans, each with the revision of its last deletion. When
+//! the summary is full, the neighbors with the longest common prefix are merged. A prefix with many
+//! deletions then becomes one span, which does not cover a quiet prefix next to it. The summary may
+//! report a deletion where there was none, but it never misses one.
 
 use std::cmp::Reverse;
 
@@ -101,8 +101,8 @@ impl Deletions {
             pairs.take_while(|(one, other)| one == other).count()
         };
 
-        // The spans that have the least in common with their predecessors each start a group. In a
-        // tie, the span with the later deletion does.
+        // Split the spans into groups. A group starts at each of the spans that share the shortest
+        // prefix with their predecessors. A tie goes to the span with the later deletion.
         let mut starts: Vec<usize> = (1..spans.len()).collect();
         starts.sort_by_cached_key(|nth| (common_prefix_len(*nth), Reverse(spans[*nth].revision)));
         starts.truncate(starts.len() / 2);

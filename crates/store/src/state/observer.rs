@@ -1,5 +1,6 @@
-//! Tells the local member when applying a command drops changes from the history. The member keeps
-//! those that its watchers and lists have not read yet.
+//! Tells the local member when applying a command drops changes from the history.
+//!
+//! The member can then keep the changes that its watchers and streamed lists have not read yet.
 
 use std::sync::Arc;
 

@@ -1,5 +1,7 @@
-//! Command results. The results of writes with an `Idempotency-Key` are stored, so new variants
-//! must be appended, as for commands.
+//! The results of commands.
+//!
+//! The results of writes with an `Idempotency-Key` are stored in the state, which encodes variants
+//! by position. So new variants must be appended, as for commands.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -51,7 +53,8 @@ pub enum Output {
     Granted { lease: u64, ttl_millis: u64 },
     /// The time to live of each lease, or `None` if it does not exist.
     Renewed(Vec<Option<u64>>),
-    /// The lease is gone, with this number of keys. A stored result has 0, as a retry deletes none.
+    /// The lease is revoked, and `keys` keys were deleted with it. A stored result has 0 here,
+    /// because a retry deletes no keys.
     Revoked {
         #[serde(skip)]
         keys: u64,

@@ -40,7 +40,7 @@ const OVERHEAD_BYTES: u64 = 224;
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct StoredResult {
-    /// The hash of the command. It tells a retry from another command with the same ID.
+    /// The hash of the command. It distinguishes a retry from a different command with the same ID.
     pub command: u64,
     /// The result, in the format of `command::to_bytes`.
     pub result: Bytes,

@@ -7,8 +7,10 @@ use super::commands::expiry::time_at;
 use super::journal::JournalExtent;
 use crate::clocks::StoreTime;
 
-/// The position and the size of a state. A member keeps them while it loads a snapshot, so that it
-/// never seems empty.
+/// The position and the size of a state.
+///
+/// A member keeps its last summary while it loads a snapshot, so that it never reports an empty
+/// store.
 #[derive(Debug, Clone, Copy)]
 #[allow(missing_docs, reason = "the methods of `State` describe the fields")]
 pub struct Summary {

@@ -4,8 +4,9 @@
 //! writes on the condition that the keys that it has read are unchanged. A *claim* reserves those
 //! keys for the next attempt.
 //!
-//! Every member sees in the log when a script has failed its conditions. It then holds back its own
-//! writes to the keys that the script has read, until the script has run again. For example:
+//! Every member sees in the log when a script has failed its conditions. Each member then holds
+//! back its own writes to the keys that the script has read, until the script has run again. For
+//! example:
 //!
 //! ```text
 //! entry 7   a script of member 2 fails, because `x` has changed: member 2 claims `x`
@@ -14,8 +15,8 @@
 //! entry 9   the increment
 //! ```
 //!
-//! A write waits only for the claims that precede it, so it cannot starve either. Claims are local
-//! hints: correctness depends on the conditions alone.
+//! A write waits only for the claims that precede it, so writes cannot starve either. Claims are
+//! local hints: correctness depends on the scripts' conditions alone.
 //!
 //! A *queue* runs the scripts of one user on one member, and holds their claim.
 
@@ -32,7 +33,7 @@ use tokio_util::sync::CancellationToken;
 use crate::command::{Claim, Command, KeyRange};
 use crate::state::CommandResult;
 
-/// No write waits longer for claims.
+/// The longest time that a write waits for claims.
 const WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// The claims that this member knows. A queue of scripts has at most one.
@@ -63,8 +64,8 @@ impl Claims {
     /// Takes, renews or releases `claim` after the store has applied an envelope of `scripts`.
     pub(super) fn on_applied(&self, claim: Claim, scripts: &[Command<'_>], results: &[CommandResult]) {
         if results.is_empty() {
-            // The first script has exceeded its work limit. Its member proposes it again in a long
-            // envelope.
+            // The first script has exceeded its work limit. Its member proposes it again with a
+            // higher limit, so the claim stays as it is.
             return;
         }
         let succeeded = results.iter().take_while(|result| result.has_succeeded()).count();
@@ -73,7 +74,8 @@ impl Claims {
 
         let mut claims = self.claims.lock();
         let now = Instant::now();
-        // A queue that has committed a script goes to the back. Otherwise it keeps its place.
+        // If the queue has committed a script, its new claim goes behind all other claims.
+        // Otherwise its claim keeps its place.
         let keeps_place = has_conflict && succeeded == 0;
         let has_ended = |known: &mut ClaimedKeys| known.until <= now || (known.id == claim.id && !keeps_place);
         for ended in claims.extract_if(.., has_ended) {
@@ -85,8 +87,8 @@ impl Claims {
             // The timeout starts when the claims ahead of this claim have ended.
             let start = claims[..place].iter().map(|earlier| earlier.until).max().unwrap_or(now);
             let until = (start + Duration::from_millis(claim.timeout_millis.into())).min(now + WAIT_MAX);
-            // A renewed claim keeps its token, so that its release wakes the writes that already
-            // wait.
+            // A renewed claim keeps its cancellation token, so that its release also wakes the
+            // writes that are already waiting.
             let released = if place < claims.len() { claims.remove(place).released } else { CancellationToken::new() };
             let (keys, ranges) = claimed_keys(&scripts[succeeded..]);
             claims.insert(place, ClaimedKeys { id: claim.id, keys, ranges, until, released });

@@ -1,4 +1,4 @@
-//! Changes a state outside of the log, so that tests can provoke integrity findings.
+//! Changes a state outside of the log, so that tests can make the integrity checks fail.
 
 use crate::state::{State, hash};
 

@@ -1,4 +1,7 @@
 //! Turns the node's symptoms into problems, each with the action that clears it.
+//!
+//! A *symptom* is a lasting fault that the node (the task that runs raft) observes. A *problem*
+//! describes that fault to an operator.
 
 use std::io::ErrorKind;
 

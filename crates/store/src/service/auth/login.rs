@@ -29,21 +29,22 @@ use crate::state_machine::Store;
 /// The response to a wrong password waits this long.
 const FAILURE_DELAY: Duration = Duration::from_secs(1);
 
-/// How often a member looks for tokens that are in use, and have ended or need a renewal.
+/// How often a member checks whether the tokens in use have ended or need a renewal.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A token is 32 random bytes in hexadecimal. With [`TokenTtl::SinceLogin`], a dot and its deadline
 /// on the store's clock follow. The stored hash covers both, so a client cannot move the deadline.
 const TOKEN_DIGITS: usize = 64;
 
-/// Tokens in one renewal. Further ones wait for the next.
+/// The most tokens that one command renews. Further tokens wait for the next command.
 const RENEWED_TOKENS_MAX: Threshold = Threshold { normal: 10_000, tiny: 1 };
 
 /// What a client sends to prove that it is a user.
 #[derive(Clone, Copy)]
 #[allow(missing_docs, reason = "each variant's comment covers its fields")]
 pub enum Credentials<'a> {
-    /// A user name and a password. `last` avoids the hash if a connection repeats its password.
+    /// A user name and a password. `last` remembers the connection's previous password, so that a
+    /// repeated password is not hashed again.
     Password { user: &'a [u8], password: &'a [u8], last: &'a LastPassword },
     /// A token from an earlier login.
     Token(&'a [u8]),
@@ -65,7 +66,8 @@ impl Logins {
         Arc::new(Logins { passwords, token_ttl, tokens: Mutex::default(), revoked: watch::Sender::default() })
     }
 
-    /// Wakes the idle streams whose login may have ended. Busy ones check it with each message.
+    /// Wakes the idle streams whose login may have ended. A busy stream checks its login with each
+    /// message.
     pub async fn notify_revocations(&self, log: &Handle<Store>, watchers: &Watchers) {
         let mut known_version = 0;
         loop {
@@ -84,7 +86,8 @@ impl Logins {
                 }
             }
 
-            // The dispatcher wakes all watchers after a change of users, but not when a token ends.
+            // The task that dispatches changes to watchers wakes all of them after a change of
+            // users. It does not notice when a token ends, so wake that token's watchers here.
             if !ended.is_empty() {
                 watchers.wake_holders_of(&ended);
             }
@@ -100,8 +103,8 @@ impl Logins {
         loop {
             sleep(RENEWAL_INTERVAL).await;
             let (tokens, summary) = log.read_stale(|store| (store.auth().tokens().clone(), store.summary()));
-            // The store's clock advances only with entries, but a member's own TTL also runs in
-            // between.
+            // The store's clock advances only with log entries. But this member checks `SinceUse`
+            // against the current time, so it must also renew by that time.
             let now = match self.token_ttl {
                 Some(TokenTtl::SinceUse(_)) => summary.time_at(log.now()).clock,
                 Some(TokenTtl::SinceLogin(_)) | None => summary.time.clock,
@@ -154,7 +157,8 @@ impl Session<'_> {
             Credentials::Token(token) => self.token_login(token).await?,
             Credentials::Password { user, password, last } => {
                 let user = str::from_utf8(user).ok().filter(|user| is_valid_name(user)).unwrap_or_default();
-                // A longer password is wrong in any case, and must not take memory in the queue.
+                // A longer password is wrong in any case. Truncate it, so that it takes little
+                // memory while it waits to be hashed.
                 let password = &password[..password.len().min(PASSWORD_BYTES_MAX + 1)];
                 let attempt =
                     PasswordAttempt { session: *self, address: self.caller.address.ip(), user, password, last };
@@ -175,7 +179,8 @@ impl Session<'_> {
 
         let mut token = raftkv_base::hex(&random_bytes());
         if let Some(TokenTtl::SinceLogin(ttl)) = self.service.logins.token_ttl {
-            // The clock of a member that has just started is behind.
+            // The clock of a member that has just started is behind. Catch up first, or the token
+            // would expire too early.
             self.wait_for(Consistency::Linearizable).await?;
             token += &format!(".{}", self.service.now().clock.after(ttl.as_millis() as u64).0);
         }
@@ -220,7 +225,8 @@ impl Session<'_> {
         if let Some(login) = self.find_token(&hash, deadline) {
             return Ok(login);
         }
-        // For example, a proxy has passed on its own token. No member can have issued that.
+        // No member can have issued a malformed token, so there is no need to catch up. A proxy may
+        // have passed on its own token, for example.
         if !is_well_formed(token) {
             return Ok(Login::invalid());
         }
@@ -243,15 +249,16 @@ impl Session<'_> {
         })
     }
 
-    /// Verifies a password. After a mismatch, the member catches up, and verifies it again if the
-    /// stored hash has changed.
+    /// Verifies a password. After a mismatch, the member catches up with the leader, and verifies
+    /// the password again if the stored hash has changed.
     async fn prove(&self, attempt: PasswordAttempt<'_>) -> std::result::Result<Proof, Error> {
         let look_up =
             || self.service.log.read_stale(|state| (state.auth().version(), state.auth().user(attempt.user).cloned()));
         let (auth_version, user) = look_up();
         let stored = user.as_ref().and_then(|user| user.password.as_ref());
-        // Hashing for an unknown user only hides which users exist. A client that may do everything
-        // can list them anyway.
+        // The password of an unknown user is hashed only so that the response time does not reveal
+        // which users exist. Skip that for a client that may do everything, including listing
+        // users.
         let skips_hash = stored.is_none() && self.ignores_credentials();
         if !skips_hash && self.service.logins.passwords.verify(attempt, stored).await? {
             return Ok(self.accept(attempt.user, auth_version));
@@ -273,7 +280,8 @@ impl Session<'_> {
         Ok(Proof::Invalid)
     }
 
-    /// Records a login, unless the connection only repeats its user's password.
+    /// Returns the proof of a correct password, and writes an audit event. There is no event if the
+    /// connection is already logged in as this user, or if authentication is off.
     fn accept(&self, user: &str, auth_version: u64) -> Proof {
         if self.account().user() != Some(user) && self.service.is_auth_enabled() {
             self.record_for(Some(user), AuditEvent::Login, AuditOutcome::Ok, format_args!("log in"));
@@ -283,8 +291,9 @@ impl Session<'_> {
 
     /// Catches up, because another member may just have issued the token or changed the password.
     ///
-    /// That holds even if authentication is off here, because this member may have been down when
-    /// an operator enabled it. If it stays off, the login succeeds even without a quorum.
+    /// This is necessary even if authentication is off here, because this member may have been down
+    /// when an operator enabled it. If authentication still appears to be off, a failure to catch
+    /// up is ignored, so the login succeeds even without a quorum.
     async fn catch_up_before_rejecting(&self) -> std::result::Result<(), Error> {
         let caught_up = self.service.caught_up().await;
         if self.ignores_credentials() { Ok(()) } else { caught_up }

@@ -8,7 +8,7 @@ use argon2::password_hash::PasswordHasher;
 
 use crate::command::{PASSWORD_BYTES_MAX, PasswordHash};
 
-/// bcrypt would ignore further bytes.
+/// The length limit of a password with bcrypt, which would ignore further bytes.
 const BCRYPT_BYTES_MAX: usize = 72;
 
 /// A member's own rules for passwords and tokens.
@@ -16,17 +16,18 @@ const BCRYPT_BYTES_MAX: usize = 72;
 pub struct LoginPolicy {
     /// The algorithm for new passwords. Stored hashes of either kind keep working.
     pub hasher: Hasher,
-    /// An additional limit. In any case, a token expires after an hour without use.
+    /// An additional limit on a token's lifetime. In any case, a token expires after an hour
+    /// without use.
     pub token_ttl: Option<TokenTtl>,
 }
 
 /// When a token stops working for new requests. As in etcd, an open stream continues.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TokenTtl {
-    /// After its last use, like etcd's simple tokens. A use is recorded up to 11 s late, so the TTL
-    /// must be well above that.
+    /// This long after the token's last use, like etcd's simple tokens. A use is recorded up to 11
+    /// s late, so the TTL must be well above that.
     SinceUse(Duration),
-    /// After the login, like a JWT.
+    /// This long after the login, like a JWT.
     SinceLogin(Duration),
 }
 

@@ -64,7 +64,8 @@ impl Session<'_> {
         })
     }
 
-    /// Hashes a new password of 1 to 1024 bytes, or to 72 with bcrypt, for an [`AuthChange`].
+    /// Hashes a new password for an [`AuthChange`]. The password must have 1 to 1024 bytes, or 1 to
+    /// 72 with bcrypt.
     pub async fn hash_password(&self, password: &str) -> Result<PasswordHash> {
         self.authorize(Requirement::RootTo("set a password")).await?;
         let max = self.service.logins.passwords.hasher.password_bytes_max();
@@ -84,16 +85,19 @@ impl Session<'_> {
 }
 
 impl Service {
-    /// Enables authentication in a new cluster, if this member was told to. This precedes the first
-    /// write and the first linearizable read, so no client sees the cluster without it.
+    /// Enables authentication in a new cluster, if this member is configured to do so.
+    ///
+    /// This precedes the first write and the first linearizable read, so no client sees the cluster
+    /// without authentication.
     pub(crate) async fn bootstrap_auth(&self) -> std::result::Result<(), Error> {
         if !self.may_bootstrap_auth.load(Ordering::Acquire) {
             return Ok(());
         }
         if self.log.read_stale(|store| store.summary().is_new) {
             let command = Command::Auth(AuthChange::Bootstrap.into()).encode().expect("the command is small");
-            // If the store rejects the command, another member has been first. If its outcome is
-            // unknown, the client's own request is still not applied.
+            // If the store rejects the command, another member has been first. If the command's
+            // outcome is unknown, still report "not applied": the client's own request has not been
+            // proposed yet.
             match Box::pin(self.log.write(command)).await {
                 Ok(_) => {}
                 Err(Failure::Rejected(rejection)) => return Err(Error::NotApplied(rejection)),

@@ -1,7 +1,7 @@
 //! Keeps the service within its memory.
 //!
-//! `quota` rejects writes to a full store, and `results` charges the results of commands. `memory`
-//! and `deletions` are for a server that measures its memory.
+//! `quota` rejects writes to a full store. `results` counts the results of commands toward the
+//! clients' memory budget. `memory` and `deletions` are for a server that measures its memory.
 
 mod deletions;
 pub mod memory;

@@ -1,9 +1,9 @@
-//! The memory for the results of commands.
+//! Counts the results of commands toward the memory budget that clients share.
 //!
 //! The store builds the results of many clients at once, and never waits for memory. So before a
-//! member proposes an envelope, it reserves the worst-case size of the results in the client's
-//! budget. After the commit, the reservation takes their real size, and lasts until a front end has
-//! encoded them. See `docs/design/limits.md`.
+//! member proposes an *envelope* (a group of commands), it reserves the worst-case size of the
+//! results in the budget. After the commit, the reservation is resized to the results' real size,
+//! and lasts until a front end has encoded them. See `docs/design/limits.md`.
 
 use bytes::Bytes;
 use raftkv_memory_budget::{Account, Charge, OverBudget, UNRESERVED_BYTES_MAX};
@@ -28,7 +28,8 @@ pub(crate) fn bytes_max(envelope: &Envelope<'_>) -> usize {
             bytes += branch_bytes(&block.then).max(branch_bytes(&block.or_else));
         }
     }
-    // The envelope's work limit also bounds the results. A small size is below every such limit.
+    // The envelope's work limit also bounds the results. A size up to `UNRESERVED_BYTES_MAX` is
+    // below every work limit, so there is no need to compute the limit.
     if bytes <= UNRESERVED_BYTES_MAX { bytes } else { bytes.min(Cost::limit_of(envelope).bytes) }
 }
 

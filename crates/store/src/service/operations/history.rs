@@ -37,7 +37,7 @@ impl Session<'_> {
         found.split()
     }
 
-    /// Returns whether the history would keep a deletion of `keys`, so that it can be undone.
+    /// Returns whether a deletion of `keys` would fit into the history, so that it could be undone.
     pub async fn history_holds_deletion(&self, keys: KeyRange<'static>) -> Result<bool> {
         self.wait_for(Consistency::Linearizable).await?;
         self.read(move |state: Guarded<'_>, work_limit: &WorkLimit| {

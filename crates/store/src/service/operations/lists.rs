@@ -1,7 +1,8 @@
 //! Long lists, which a front end streams part by part. All parts are from one revision.
 //!
 //! Each part is a read of that revision on the current state, so a list holds no copy of the store
-//! while it waits for its client. `state_machine/lists.rs` lets it outlast a compaction.
+//! while it waits for its client. If a compaction drops versions that the list has yet to read,
+//! `state_machine/lists.rs` saves them.
 
 use std::sync::Arc;
 
@@ -63,8 +64,9 @@ pub struct ListParts {
 impl ListParts {
     /// Returns the next part, or `None` after the last one. Only the first part has the count.
     ///
-    /// Fails if the caller has lost its access, if the member has received a snapshot, or if the
-    /// old versions of its unread keys exceed the client budget.
+    /// Fails if the caller has lost its access, or if the member has received a snapshot. Also
+    /// fails if the old versions that the list has saved for its unread keys exceed the clients'
+    /// memory budget.
     pub async fn next(&mut self) -> Option<std::result::Result<Page, Error>> {
         let rest = self.rest.take()?;
         let page = self.read(Query { limit: rest.limit.min(PART_KEYS_MAX.get()), ..rest.clone() }).await;
@@ -89,7 +91,8 @@ impl ListParts {
                 Err(aborted) => Err(aborted),
             })
         };
-        // One part is small, but the whole list is not. So each part queues as a long read.
+        // One part is small, but the whole list is not. So each part queues as a *long* read, which
+        // runs on a copy of the state instead of under the store's lock.
         let page = self.service.session(&self.caller).read_long(read).await?.value;
         page.map_err(|aborted| match aborted {
             ListAborted::BudgetFull => Error::NotApplied(Rejection::Busy),

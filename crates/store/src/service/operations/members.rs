@@ -31,7 +31,7 @@ pub struct ListedMember {
     pub status: MemberStatus,
     /// Whether this is the leader.
     pub leads: bool,
-    /// `None` if no leader responds, and in a stale list.
+    /// How far the member is behind the leader. `None` if no leader responds, and in a stale list.
     pub lag: Option<Lag>,
 }
 
@@ -83,8 +83,8 @@ impl<'a> Session<'a> {
 
     /// Returns the operations that change the members, if the caller has the role `root`.
     ///
-    /// The store does not apply these changes, so the member checks the caller on an up-to-date
-    /// state.
+    /// These changes bypass the store, which checks the permissions for other writes. So this
+    /// member checks the caller itself, after it has caught up with the leader.
     pub async fn membership(self) -> std::result::Result<Membership<'a>, Revisioned<Error>> {
         self.wait_for(Consistency::Linearizable).await?;
         self.authorize(Requirement::RootTo("change the members or the leader")).await?;
@@ -99,12 +99,13 @@ pub struct Membership<'a>(pub(crate) Session<'a>);
 impl Membership<'_> {
     /// Changes the membership or the leader. Returns the ID of the affected member.
     ///
-    /// It is idempotent: a change that is already in effect succeeds. The methods below reject such
-    /// a change instead, as etcd does.
+    /// This method is idempotent: a change that is already in effect succeeds. The methods below
+    /// reject such a change instead, as etcd does.
     pub async fn reconfigure(&self, change: ClusterChange) -> Result<MemberId, ChangeFailure> {
         let service = self.0.service.clone();
         let caller = self.0.caller.clone();
-        // The change continues if the client leaves, so its own task records the outcome.
+        // The change continues if the client disconnects, so a separate task runs it and writes the
+        // audit event.
         let task = tokio::spawn(async move {
             let result = service.log.reconfigure(change.clone()).await;
             let session = service.session(&caller);
@@ -138,7 +139,7 @@ impl Membership<'_> {
         self.reconfigure(ClusterChange::Add(member)).await
     }
 
-    /// Removes an existing member, or keeps a replaced one from rejoining.
+    /// Removes an existing member. For a member that was replaced, this keeps it from rejoining.
     pub async fn remove_member(&self, id: MemberId) -> Result<MemberId, ChangeFailure> {
         let reject = |rejection| self.0.now(ChangeFailure::Rejected(rejection));
         let report = self.0.service.log.report().await.map_err(reject)?;

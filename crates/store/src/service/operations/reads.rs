@@ -123,11 +123,13 @@ impl Session<'_> {
         Ok(list)
     }
 
-    /// Watches a range from `revision`, or by default after the revision in the result's header.
+    /// Watches a range from `revision` on. Without a revision, the watch starts right after the
+    /// revision in the result's header.
+    ///
     /// If `revision` is compacted, the watcher's first read fails.
     pub async fn watch(&self, keys: KeyRange<'static>, revision: Option<u64>) -> Result<Watcher> {
-        // A lagging member would otherwise report old writes as new, or reject a revision that the
-        // cluster already has.
+        // Catch up first. A lagging member would otherwise report old writes as new, or reject a
+        // revision that the cluster already has.
         if revision.is_none_or(|revision| revision > self.service.position().revision + 1) {
             self.wait_for(Consistency::Linearizable).await?;
         }
@@ -143,7 +145,8 @@ impl Session<'_> {
 
     /// Resumes a watch at the position of an earlier watcher on any member.
     pub async fn resume(&self, keys: KeyRange<'static>, position: WatchPosition) -> Result<Watcher> {
-        // A joining member replays old states, in which authentication may be off.
+        // A joining member replays old states, in which authentication may be off. It must catch up
+        // before it checks the permission.
         let consistency = if self.service.log.is_joining() { Consistency::Linearizable } else { Consistency::Stale };
         self.wait_for(consistency).await?;
         self.authorize(Requirement::Read(&keys)).await?;

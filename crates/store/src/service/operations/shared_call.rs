@@ -1,7 +1,8 @@
 //! Lets concurrent requests share one call, without a stale result.
 //!
-//! For example, request A starts a call to the peers, and B and C arrive while it is in flight. Its
-//! result may predate them, so they wait. B then starts a second call, and C shares that result.
+//! For example, request A starts a call to the peers, and B and C arrive while that call is in
+//! flight. Its result may predate B and C, so they wait. B then starts a second call, and C shares
+//! the result of the second call.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use raftkv_base::blocking;
 use tokio::sync::Mutex;
 
-/// A call that is in flight at most once.
+/// Runs one call at a time, and shares its result among the requests that arrived before it began.
 #[derive(Debug)]
 pub struct SharedCall<T> {
     /// The number of calls that have started.
@@ -43,7 +44,7 @@ impl<T: Clone + Send + 'static> SharedCall<T> {
         }
 
         let number = self.started.fetch_add(1, Ordering::SeqCst) + 1;
-        // The task keeps the lock if the request is canceled.
+        // A separate task holds the lock, so the call finishes even if this request is canceled.
         let task = tokio::spawn(async move {
             let result = call.await;
             *last = Some(FinishedCall { number, result: result.clone() });

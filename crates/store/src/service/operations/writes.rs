@@ -3,7 +3,8 @@
 //! An *envelope* holds commands with the identity of their client. All writes of clients end in
 //! `Session::propose`. Most go straight to the log, and the others wait for resources first:
 //!
-//! - A long envelope (see `state/cost.rs`) waits for this member's earlier long ones.
+//! - A *long* envelope has a higher work limit (see `state/cost.rs`). It waits for this member's
+//!   earlier long envelopes.
 //! - An envelope that may return many values reserves memory for its results.
 //!
 //! A separate task replicates an envelope that is long, is audited, or may return more than the
@@ -51,7 +52,8 @@ impl Session<'_> {
         if idempotency_key.is_none() && is_read_only(&txn) {
             return self.read_txn(txn, Consistency::Linearizable).await;
         }
-        // A stored result is matched by the encoded command, so a retry must keep the same form.
+        // The store recognizes a retry by the hash of the encoded command. So a write with an
+        // `Idempotency-Key` always uses `Command::Txn`, never the shorter form of a plain put.
         let command = if idempotency_key.is_some() { Command::Txn(txn) } else { txn_command(txn) };
         Ok(self.write(command, idempotency_key).await?.map(txn_result))
     }
@@ -99,8 +101,8 @@ impl Session<'_> {
 
     /// Replicates a command in the caller's name, and waits until this member has applied it.
     pub(crate) async fn write(&self, command: Command<'_>, idempotency_key: Option<&[u8]>) -> Result<Output> {
-        // The client may retry this write at another member, so every wait from the socket on counts
-        // toward its age.
+        // The client may retry this write at another member, and the store remembers a result only
+        // for a limited time. So the write's age counts from its arrival, including every wait.
         let received_at = idempotency_key.map(|_| self.received_at());
         let session = Session { received_at, ..*self };
         if self.checks_writes_early() {
@@ -131,7 +133,8 @@ impl Session<'_> {
 
     /// Proposes an envelope until its first command has a final outcome.
     ///
-    /// A [`Retry`] removes the other commands from `envelope`. They have not been applied.
+    /// If the first command needs a [`Retry`], the other commands are removed from `envelope`. They
+    /// have not been applied.
     pub(crate) async fn propose_with_retries(
         &self,
         envelope: &mut Envelope<'_>,
@@ -152,7 +155,7 @@ impl Session<'_> {
     }
 
     /// Returns whether to check permissions before proposing, so that denied writes stay out of the
-    /// log. Anonymous clients skip this, because the front end has just checked them.
+    /// log. The check is skipped for an anonymous client, which the front end has just checked.
     pub(crate) fn checks_writes_early(&self) -> bool {
         self.caller.identity() != Identity::ANONYMOUS
     }
@@ -192,8 +195,8 @@ impl Session<'_> {
     pub(crate) async fn propose(&self, envelope: &Envelope<'_>, callers: &[&Caller]) -> ProposalResult {
         self.service.bootstrap_auth().await?;
 
-        // A script that has lost a conflict claims its keys, and other writes to them wait. Scripts
-        // themselves have already waited in their queue.
+        // A script whose keys were changed before its commit *claims* them for its next attempt,
+        // and other writes to those keys wait here. Scripts have already waited in their queue.
         if self.service.claims.exist() && !is_batch_of_scripts(envelope) {
             Box::pin(self.service.claims.wait(&envelope.commands, None)).await;
         }
@@ -228,7 +231,8 @@ impl Session<'_> {
             let permit = if runs_alone { Some(self.acquire_long_write_permit(envelope).await?) } else { None };
             Ok::<_, Error>((permit, results::reserve(self.account(), result_bytes).await?))
         };
-        // The client may retry on another member, and the store keeps that result only for 60 s.
+        // The client may retry on another member, and the store keeps the retry's result only for
+        // 60 s. If this write waited longer, it could be applied a second time, so limit the wait.
         let wait_max = if envelope.idempotency_key.is_some() { QUEUE_TIMEOUT } else { Duration::MAX };
         let (permit, reservation) =
             timeout(wait_max, acquire).await.map_err(|_| Error::NotApplied(Rejection::Busy))??;
@@ -251,8 +255,10 @@ impl Session<'_> {
         acquired.map_err(|_| Error::NotApplied(Rejection::Busy))
     }
 
-    /// Replicates an envelope in its own task. If the client leaves, the commands still run, so the
-    /// task still keeps the reservation and the permit, and records their outcome.
+    /// Replicates an envelope in a separate task.
+    ///
+    /// The commands run even if the client disconnects. The task then still holds the reservation
+    /// and the permit, and writes the commands' audit events.
     async fn propose_detached(
         &self,
         encoded: Bytes,
@@ -376,7 +382,8 @@ pub fn check_key(key: &[u8]) -> std::result::Result<(), Error> {
     }
 }
 
-/// Returns the command for a transaction. A plain put, the most common write, has a shorter one.
+/// Returns the command for a transaction. A plain put, the most common write, becomes the shorter
+/// `Command::Put`.
 pub(crate) fn txn_command(txn: Vec<Block<'_>>) -> Command<'_> {
     if let [Block { when, then, .. }] = &txn[..]
         && when.is_empty()

@@ -1,7 +1,9 @@
-//! The committed commands that could forbid a renewal, but that the leader has not applied.
+//! The committed commands that could forbid a lease renewal, but that the leader has not applied.
 //!
-//! The followers can commit an entry before the leader's disk has it, and one of them can then tell
+//! The followers can commit an entry before the leader's disk has it, and a follower can then tell
 //! its client that a lease is revoked. The leader applies that entry only after its own fsync.
+//! Until then, its state still has the lease, so it must check these commands before it confirms a
+//! renewal from memory.
 
 use std::collections::VecDeque;
 
@@ -19,7 +21,8 @@ enum Change {
     Revoke {
         lease: u64,
     },
-    /// A renewal needs write permission for all keys of the lease.
+    /// A put that attaches a key to a lease. It matters because a renewal needs write permission
+    /// for all keys of the lease.
     Attach {
         lease: u64,
         key: Vec<u8>,
@@ -54,7 +57,8 @@ impl Unapplied {
                     }
                 }
             }
-            // No other command takes a permission away, or ends an open lease without the leader.
+            // No other command takes a permission away, or ends a lease that the leader renews in
+            // its memory without the leader knowing.
             Command::Put { .. }
             | Command::Compact { .. }
             | Command::Grant { .. }
@@ -83,7 +87,7 @@ impl Unapplied {
     }
 }
 
-/// Returns whether a change may take a permission that the user `name` has in `state`.
+/// Returns whether a change may take away a permission that the user `name` has in `state`.
 fn may_restrict(change: &AuthChange, state: &State, name: &str) -> bool {
     match change {
         AuthChange::Bootstrap | AuthChange::Enable | AuthChange::Disable => true,
@@ -91,7 +95,7 @@ fn may_restrict(change: &AuthChange, state: &State, name: &str) -> bool {
         AuthChange::DeleteUser { user }
         | AuthChange::SetPassword { user, .. }
         | AuthChange::RevokeRole { user, .. } => user == name,
-        // A new permission replaces the previous one for the same keys.
+        // Even a grant can restrict a user, because it replaces the permission for the same keys.
         AuthChange::DeleteRole { role }
         | AuthChange::GrantPermission { role, .. }
         | AuthChange::RevokePermission { role, .. } => {

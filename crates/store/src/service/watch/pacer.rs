@@ -20,7 +20,8 @@ const TURN_BYTES: Threshold = Threshold { normal: 64 << 10, tiny: 100 };
 /// Counts the work of all watchers, and makes them yield regularly.
 #[derive(Debug, Default)]
 pub struct Pacer {
-    /// The watchers that wait. The mutex wakes them in order, one at a time.
+    /// The queue of the waiting watchers. The mutex is fair, so it wakes them in order, one at a
+    /// time.
     queue: Mutex<()>,
     /// What the watchers have handled since other clients last had a turn.
     spent_bytes: AtomicUsize,
@@ -38,7 +39,7 @@ impl Pacer {
             return;
         }
         // A separate task takes the mutex. A response stream is not polled while its client does
-        // not read, so it could otherwise hold the mutex forever.
+        // not read, so a stream that took the mutex itself could hold it forever.
         let pacer = self.clone();
         let waiting = tokio::spawn(async move {
             let _first = pacer.queue.lock().await;

@@ -12,7 +12,7 @@ use crate::state::leases::Leases;
 use crate::state::result::Denial;
 
 /// The most leases that a user without any write permission may own. Such users need leases,
-/// because etcd's clients grant one to observe an election.
+/// because etcd's clients create a lease even to observe an election.
 const READER_LEASES_MAX: u32 = 256;
 
 /// What a request needs.
@@ -79,8 +79,11 @@ impl Auth {
     }
 }
 
-/// What a user lacks. The client sees it, so it holds only what the request itself has named. For
-/// example, it never names a lease or its keys, which a list of leases would reveal.
+/// The permission that a user lacks.
+///
+/// The client sees this text, so it holds only what the request itself has named. For example, it
+/// never names a lease or the lease's keys, which a denied request to list the leases would
+/// otherwise reveal.
 #[derive(Debug, thiserror::Error)]
 enum Lack<'a> {
     #[error("may not {} {}", .0, describe_keys(.1))]
@@ -178,7 +181,8 @@ impl Rights<'_> {
             Op::Get(query) => self.permit_read(&query.keys),
             Op::Put { key, prev, .. } => may_write(&KeyRange::One(key[..].into()), *prev),
             Op::Delete { keys, prev } => may_write(keys, *prev),
-            // Their results reveal the value or its length.
+            // These need read permission, too, because their results reveal the value or its
+            // length.
             Op::Add { key, .. } | Op::Append { key, .. } => may_write(&KeyRange::One(key[..].into()), true),
             Op::Txn(_) | Op::Step(_) => Ok(()),
         }

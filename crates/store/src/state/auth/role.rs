@@ -11,7 +11,8 @@ pub type Permissions = BTreeMap<Bounds, Access>;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Role {
     permissions: Permissions,
-    /// The union of the permissions, as sorted ranges that do not touch.
+    /// The readable keys and the writable keys, each as sorted ranges that neither overlap nor
+    /// touch.
     readable: Vec<Bounds>,
     writable: Vec<Bounds>,
 }

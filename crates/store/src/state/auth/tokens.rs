@@ -13,12 +13,12 @@ pub const TOKEN_TTL_MILLIS: u64 = 3_600_000;
 /// A token that is in use is renewed this often.
 const RENEWAL_MILLIS: u64 = 10_000;
 
-/// At this limit, a login replaces the user's least recently renewed token. The limit is high
-/// because etcd's clients log in for each new stream.
+/// The most tokens that a user may have. At this limit, a login replaces the user's least recently
+/// renewed token. The limit is high because etcd's clients log in for each new stream.
 const TOKENS_PER_USER_MAX: usize = 10_000;
 
-/// A token that was issued or renewed within this time may be in use, so no login ends it.
-/// The extra 5 s allow for a late renewal.
+/// A token that was issued or renewed within this time may be in use, so a new login never replaces
+/// it. The extra 5 s allow for a late renewal.
 const IN_USE_MILLIS: u64 = RENEWAL_MILLIS + 5_000;
 
 /// A login. The store knows only the hash of the token itself.

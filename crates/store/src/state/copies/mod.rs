@@ -1,4 +1,4 @@
-//! Writes the state out, and builds it again.
+//! Serializes the state, and rebuilds it.
 //!
 //! `snapshot` is the format of a whole state, and `replay` that of the changes in the backup
 //! archive. `builder` converts the contents of another store.

@@ -1,7 +1,8 @@
 //! Writes the effects of commands to the [`Journal`], and replays them during a restore.
 //!
-//! The leader uploads the journal's records as archive files. A point-in-time restore loads a full
-//! backup, and passes each later archive file to [`State::replay`].
+//! The *journal* holds the changes that are not archived yet, and the leader uploads its records as
+//! archive files. A point-in-time restore loads a full backup, and passes each later archive file
+//! to [`State::replay`].
 
 use std::iter;
 
@@ -63,8 +64,9 @@ impl State {
 
     /// Appends the effects of a successful command.
     ///
-    /// Renewals of granted leases are left out, so that an idle cluster archives nothing. The
-    /// renewal of a key's TTL is recorded, because no client renews that TTL after a restore.
+    /// Renewals of the leases that clients have created with `Grant` are left out, so that an idle
+    /// cluster archives nothing. The renewal of a key's TTL is recorded, because no client renews
+    /// that TTL after a restore.
     pub(crate) fn journal_command(&mut self, command: &Command<'_>, output: &Output, user: &str) {
         let mut records = Vec::new();
         match command {
@@ -118,11 +120,12 @@ impl State {
         self.journal.append(time.into_iter().chain(revision).chain(changes).chain(other), position);
     }
 
-    /// Applies the `records` that a journal had between two positions to a backup, and stops at the
-    /// moment `until`. Visits the changes of the wanted keys. Returns whether it has applied all
-    /// records.
+    /// Applies journal `records` to a state from a backup, and stops at the moment `until`.
     ///
-    /// The result has no history, and lacks the renewals of leases.
+    /// The records lead from the position `start` to `end`. Each change of a key that `is_wanted`
+    /// accepts is passed to `visit`. Returns whether all records were applied.
+    ///
+    /// The resulting state has no history, and lacks the renewals of leases.
     pub fn replay(
         &mut self,
         [start, end]: [JournalPosition; 2],
@@ -176,8 +179,8 @@ impl State {
         Ok(is_complete)
     }
 
-    /// Gives each granted lease its full TTL. Call it after the last replay, which lacks their
-    /// renewals.
+    /// Gives each granted lease its full TTL. Call this after the last replay, because the journal
+    /// does not record the renewals of these leases.
     pub fn renew_granted_leases(&mut self) {
         for (id, _) in self.leases.clone().granted() {
             self.leases.renew(id, self.clock, self.time_term);
@@ -227,7 +230,8 @@ impl State {
                 if self.leases.keys(id).next().is_some() {
                     return None;
                 }
-                // The lease of a single key has ended with the key.
+                // The lease may be gone already: the lease for a single key's TTL ends with the
+                // key.
                 if self.leases.get(id).is_some() {
                     self.leases.remove(id);
                 }

@@ -23,14 +23,14 @@ use crate::state::map::relocation::{Defragmentation, MOVED_BYTES_MAX, Relocate, 
 use crate::state::map::steps::count_step;
 use crate::state::map::value::{Value, take_number, try_unpack};
 
-/// A chunk copies values up to this size. It shares larger ones with the tree and with the key's
-/// next change, which halves their memory.
+/// A chunk copies values up to this size. It shares a larger value with the tree of current keys or
+/// with the key's next change, which halves the memory for that value.
 const COPIED_VALUE_BYTES_MAX: ReplicatedThreshold = ReplicatedThreshold { normal: 256, tiny: 8 };
 /// Once a chunk's whole buffer exceeds this size, the chunk shares further values of any size.
 const COPIED_BYTES_MAX: ReplicatedThreshold = ReplicatedThreshold { normal: 1 << 20, tiny: 60 };
 
 /// Memory for a [`ChangeStart`], and for a shared value besides its bytes. These count toward the
-/// size of the history, so they must not depend on the platform.
+/// size of the history, which is replicated. So they are constants, not the platform's `size_of`.
 const START_BYTES: usize = 12;
 const SHARED_BYTES: usize = 32;
 
@@ -47,7 +47,7 @@ const SMALL: u64 = 2;
 pub struct Chunk {
     /// The first revision.
     pub(crate) first: u64,
-    /// One for each change, in the order of the operations.
+    /// Where each change begins, in the order of the operations.
     pub(in crate::state) starts: Vec<ChangeStart>,
     pub(in crate::state) bytes: Vec<u8>,
     /// Values that are too large to be copied.
@@ -174,7 +174,7 @@ impl Chunk {
         self.put_number(age);
     }
 
-    /// Puts a version of another chunk.
+    /// Appends a version that comes from another chunk.
     pub(super) fn put_version(&mut self, version: Version<'_>) {
         match version {
             Version::Absent => self.put_number(ABSENT),

@@ -22,13 +22,16 @@ impl Chunk {
     /// Counts a search in the index against a work limit.
     ///
     /// A request's first search in a chunk also counts the work of building the index, even if this
-    /// member has already built it. All members must count the same work.
+    /// member has already built it. All members must count the same work, or a command could exceed
+    /// its limit on only some of them.
     pub(crate) fn count_search(&self, work_limit: &WorkLimit) -> Result<(), ApplyError> {
         work_limit.visit_once(self.first, self.len() / CHANGES_PER_KEY)
     }
 
-    /// Finds the first change of one of these keys from a revision on, without the first `skip`
-    /// changes of that revision. Returns its revision, and how many changes of that revision
+    /// Finds the first change of one of these keys from `revision` on, ignoring the first `skip`
+    /// changes of `revision`.
+    ///
+    /// Returns the revision of the change that was found, and how many changes of the same revision
     /// precede it.
     pub(crate) fn find_any(&self, keys: &KeyRange<'_>, revision: u64, skip: usize) -> Option<(u64, usize)> {
         let first = self.position(revision).saturating_add(skip);
@@ -64,8 +67,8 @@ impl Chunk {
         let growth_before = |slot: usize| if slot == 0 { 0 } else { slots[slot - 1].growth };
         let mut total = growth_before(range.end) - growth_before(range.start);
 
-        // Take out the changes up to `revision`. They are less than 64 KiB, because only the last
-        // revision of a chunk can be large.
+        // Subtract the changes up to `revision`. This scan covers less than 64 KiB, because only
+        // the last revision of a chunk can be large.
         for nth in 0..self.position(revision + 1) {
             if keys.contains(self.key(nth)) {
                 total -= growth(self.nth(nth));

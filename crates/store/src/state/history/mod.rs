@@ -9,11 +9,12 @@
 //! revision 3: key a, previous: 2, before: 1,      after: 2
 //! ```
 //!
-//! To read `a` at revision 2, a reader starts from its newest version, written at revision 3, and
-//! finds the version in that revision's change. For an older one, it follows `previous`.
+//! To read `a` at revision 2, a reader starts from the key's newest version, which was written at
+//! revision 3. The change at revision 3 has the wanted version as `before`. To go further back, the
+//! reader follows `previous`.
 //!
-//! All members must drop the same chunks. So their boundaries depend on the changes alone, and a
-//! snapshot contains them.
+//! All members must drop the same chunks. So the chunk boundaries depend on the changes alone, and
+//! a snapshot preserves those boundaries.
 
 mod chunk;
 mod key_index;
@@ -82,9 +83,10 @@ pub enum Side {
 pub enum Version<'a> {
     /// The key did not exist.
     Absent,
-    /// A packed value that the history has copied.
+    /// A small value that the history has copied, *packed* as the key's revisions and then its
+    /// bytes.
     Small(&'a [u8]),
-    /// A large value that the history shares with the tree.
+    /// A large value that the history shares with the tree of current keys.
     Shared(&'a Value),
 }
 
@@ -142,8 +144,8 @@ impl History {
         self.append(Chunk { first: revision, bytes: Vec::with_capacity(capacity), ..Chunk::default() });
     }
 
-    /// Makes room for many changes in the newest chunk. Each reallocation would briefly need memory
-    /// for two copies.
+    /// Makes room for many changes in the newest chunk at once. If the buffers grew step by step,
+    /// each reallocation would briefly need memory for two copies.
     pub fn reserve(&mut self, changes: usize, key_bytes: usize) {
         self.last_chunk().reserve(changes, key_bytes);
     }
@@ -313,7 +315,8 @@ impl History {
     /// Returns the chunks that have changes up to this revision, from the newest to the oldest.
     pub(super) fn chunks_back_from(&self, revision: u64) -> impl Iterator<Item = &Chunk> {
         let older = self.older.seek(Seek::Before(Some(&revision.to_be_bytes())), |_| true).map(|(_, chunk)| &**chunk);
-        // The chunk that ends at the revision or later may begin before it.
+        // `older` has only the chunks that end before `revision`. The next chunk counts, too, if it
+        // begins at or before `revision`.
         let reaching = self.chunks_from(revision).next().or(self.newest.as_deref());
         reaching.filter(|chunk| chunk.first <= revision).into_iter().chain(older)
     }

@@ -1,8 +1,8 @@
 //! Records the [`RevisionOrigin`] of each revision: when it was written, and by which user. The
 //! history API shows it, and reads at a time use it to find their revision.
 //!
-//! The revisions of one log entry share their time, and often their user. So a chunk stores an
-//! origin only where one of these changes.
+//! The revisions of one log entry share their time, and often their user. So a chunk of the history
+//! stores an origin only where the time or the user changes.
 
 use super::History;
 use super::chunk::{Author, Chunk, RevisionOrigin};

@@ -8,7 +8,7 @@ use crate::clocks::StoreInstant;
 /// Items in expiry order. An item is an arbitrary byte string.
 ///
 /// An item is overdue once the clock is *past* its deadline. The clock counts whole milliseconds,
-/// so a TTL could otherwise end a fraction of one early.
+/// so a TTL could otherwise end up to one millisecond early.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Deadlines {
     /// Keyed by deadline and item.

@@ -149,8 +149,8 @@ impl State {
                 let change = chunk.nth(nth);
                 let revision = change.revision;
                 if changes.len() == *limit || page_bytes >= PAGE_BYTES.get() {
-                    // Pages run backward, so the next page begins with the change before the
-                    // cursor. That must be this change.
+                    // The next page must begin with this change. Pages run backward from their
+                    // cursor, so place the cursor right after this change.
                     let next = HistoryCursor { revision, skip: nth + 1 - chunk.position(revision) };
                     return Ok(HistoryPage { changes, next: Some(next) });
                 }

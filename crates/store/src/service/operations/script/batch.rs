@@ -19,7 +19,7 @@ use crate::state::State;
 const TIME_MAX: Duration = Duration::from_millis(20);
 const BYTES_MAX: Threshold = Threshold { normal: 1 << 20, tiny: 500 };
 
-/// Runs the script with the given number.
+/// Runs one of a connection's scripts. The second argument is the script's number.
 pub(super) type ScriptBody = Arc<dyn Fn(&mut TxnContext<'_>, usize) + Send + Sync>;
 
 /// The scripts that one connection contributes to a batch.
@@ -40,11 +40,12 @@ pub(super) fn run(
     submissions: &[Submission],
     limits: RunLimits,
 ) -> Vec<Vec<ScriptEffects>> {
-    // Higher revisions in `state` will be the uncommitted writes of this batch.
+    // A key in `state` with a revision above this one was written by this batch, and is not
+    // committed yet.
     let base_revision = state.revision();
     let started = Instant::now();
     let mut bytes = 0;
-    // A slow script runs alone.
+    // A script in the slow lane runs alone, so its batch is full after one script.
     let is_full = |bytes| !limits.is_fast || bytes >= BYTES_MAX.get() || started.elapsed() >= TIME_MAX;
 
     let mut batch = Vec::new();

@@ -33,7 +33,8 @@ pub(super) struct Job {
 pub(super) enum JobOutcome {
     /// The results of the first scripts, at least one. The other scripts were not applied.
     Results(Vec<Result<(), Error>>),
-    /// The first script has exceeded the limits of the fast lane. No script was applied.
+    /// The first script has exceeded the limits of the fast lane, and must run again with the
+    /// higher limits of the slow lane. No script was applied.
     NeedsSlowLane,
 }
 
@@ -62,13 +63,16 @@ impl Job {
         Submission { caller: self.caller.clone(), body: self.body.clone(), scripts: self.pending.clone() }
     }
 
-    /// Keeps the pending scripts that a batch has run, and leaves the others to the next job.
+    /// Limits the job to the pending scripts that a batch has run. The connection submits the other
+    /// scripts as a new job.
     pub fn truncate_to_batch(&mut self, effects: &[ScriptEffects]) {
         self.pending.end = self.pending.start + effects.len();
     }
 
-    /// Charges the memory of a batch's effects. The charge never shrinks, because after a conflict
-    /// the job still holds the outputs of its committed scripts.
+    /// Counts the memory of a batch's effects toward the connection's account.
+    ///
+    /// The charge never shrinks. When some scripts run again after a conflict, the job still holds
+    /// the outputs of the scripts that have committed.
     pub fn charge_for(&mut self, effects: &[ScriptEffects]) {
         let bytes = effects.iter().map(ScriptEffects::size_bytes).sum();
         self.charge.resize(self.charge.bytes().max(bytes));
@@ -88,13 +92,14 @@ impl Job {
 
     /// Ends the job if no script is pending, or if one has failed.
     pub fn reply_if_done(&mut self) {
-        // No later script of a connection may overtake one whose outcome is unknown.
+        // An error ends the job, because its outcome may be unknown, and no later script of the
+        // connection may overtake that script.
         let has_failed = self.results.last().is_some_and(Result::is_err);
         let is_done = has_failed || self.pending.is_empty();
         if is_done && let Some(reply) = self.reply.take() {
             let results = mem::take(&mut self.results);
             // A batch runs at least one script of each job that it reaches, unless that script
-            // exceeds its limits.
+            // exceeds its limits. So a job without results needs higher limits.
             let outcome = if results.is_empty() { JobOutcome::NeedsSlowLane } else { JobOutcome::Results(results) };
             // The client may have disconnected.
             reply.send(outcome).ok();

@@ -1,4 +1,7 @@
 //! The fast and the slow lane, and the limits of a script in each.
+//!
+//! Every script starts in the fast lane. A script that exceeds the limits there runs again, alone,
+//! in the slow lane. Each user has one queue per lane.
 
 use std::time::Duration;
 
@@ -18,8 +21,8 @@ const FAST: RunLimits = RunLimits {
     is_fast: true,
 };
 
-/// The limits of a script that has exceeded `FAST`. The memory is lower if the client memory budget
-/// is small.
+/// The limits of a script that has exceeded `FAST`. The memory limit is lowered if the clients'
+/// memory budget is small.
 pub(super) const SLOW: RunLimits = RunLimits {
     time: Duration::from_secs(1),
     memory_bytes: 32 << 20,

@@ -1,6 +1,7 @@
 //! The snapshot format of the state. `docs/design/formats.md` has the byte map.
 //!
-//! It is written and read as a stream, so neither side holds more than the state and one key.
+//! A snapshot is written and read as a stream, so the writer and the reader each need memory only
+//! for the state and one more key.
 
 mod read;
 #[cfg(test)]
@@ -14,7 +15,8 @@ pub use self::write::{SnapshotCopy, write_snapshot};
 
 /// The first byte of a snapshot. Lower formats were never released.
 const FORMAT: u8 = 10;
-/// The first byte of a snapshot with open leases, which version 0.4 cannot read.
+/// The first byte of a snapshot with *open* leases, which the leader renews in its memory. Version
+/// 0.4 cannot read this format.
 const OPEN_LEASES_FORMAT: u8 = 11;
 /// The kinds of leases. An open lease has one more field.
 const GRANTED_LEASE: u64 = 0;

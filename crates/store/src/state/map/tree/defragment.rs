@@ -19,7 +19,8 @@ impl<V: Relocate, S> Defragment for Tree<V, S> {
     }
 }
 
-/// Relocates a node after all its entries. It skips a subtree that another tree shares.
+/// Relocates the entries of a node, and then the node itself. A subtree that another tree shares is
+/// skipped, because moving it would not free its memory.
 fn defragment_node<V: Relocate, S>(node: &mut TreeNode<V, S>, pass: &mut Defragmentation) -> ControlFlow<()> {
     match &mut node.slots {
         Slots::Leaf(leaf) => {
@@ -52,7 +53,8 @@ fn defragment_entries<V: Relocate>(entries: &mut LeafEntries<V>, pass: &mut Defr
 }
 
 fn defragment_children<V: Relocate, S>(children: &mut Children<V, S>, pass: &mut Defragmentation) -> ControlFlow<()> {
-    // A separator is the lower bound of its child, so a key between two belongs to the earlier one.
+    // A separator is the lower bound of its child, so a key between two separators belongs to the
+    // earlier child.
     let first = find(children, &pass.key).unwrap_or_else(|next| next.saturating_sub(1));
     for (separator, child) in &mut children[first..] {
         defragment_node(child, pass)?;

@@ -15,7 +15,8 @@ use triomphe::Arc;
 use super::{CACHE_LINE_BYTES, SubtreeSummary};
 use crate::state::map::key::Key;
 
-/// A leaf takes 1 KiB if a value is a pointer, and an inner node 1.5 KiB.
+/// The capacities of the nodes. A leaf then takes 1 KiB if a value is a pointer, and an inner node
+/// takes 1.5 KiB.
 pub const LEAF_SLOTS: usize = 31;
 pub const INNER_SLOTS: usize = 27;
 
@@ -36,7 +37,9 @@ pub enum Slots<V, S> {
 
 pub type LeafEntries<V> = ArrayVec<(Key, V), LEAF_SLOTS>;
 
-/// Each child with its separator: a lower bound for its keys that is above all keys in earlier
+/// The children of an inner node, each with its separator.
+///
+/// A separator is a lower bound for the keys of its child, and is above all keys in earlier
 /// children. The first separator equals the node's own separator in its parent, and is empty in the
 /// root.
 pub type Children<V, S> = ArrayVec<(Key, TreeNode<V, S>), INNER_SLOTS>;
@@ -277,8 +280,9 @@ fn touch<T>(slots: &[(Key, T)]) {
 
 /// Adds a slot. A full node is split, and its upper part is returned.
 ///
-/// The upper part is half of the node. If keys are written in order, the node stays full instead,
-/// because it will receive no further keys.
+/// The upper part is normally half of the node. If the new slot comes after all keys of the tree,
+/// the upper part has only that slot. The old node then stays full, because keys that are written
+/// in ascending order would never fill it again.
 fn insert_or_split<T, const N: usize>(
     slots: &mut ArrayVec<(Key, T), N>,
     i: usize,
@@ -299,8 +303,8 @@ fn insert_or_split<T, const N: usize>(
     Some(upper)
 }
 
-/// Drops the children without keys. The first child stays, because its separator must equal that of
-/// its parent.
+/// Drops the children without keys. The first child stays, because its separator must equal the
+/// separator of this node in its parent.
 fn drop_empty_children<V, S>(children: &mut Children<V, S>) {
     let mut is_first = true;
     children.retain(|(_, node)| {
