@@ -87,11 +87,12 @@ const ETCDCTL_TRAILER: Trailer = Trailer::Optional(snapshot_trailer::size_bytes)
 
 const READ_BYTES: u64 = 256 << 10;
 
-/// Why a *flat* target, whose scheduled backups are at its top level, has no archive.
+/// Explains why no archive files are read from a *flat* target, which has its scheduled backups at
+/// the top level instead of in hourly subdirectories.
 const FLAT_TARGET: &str = "the backup files are not in their hourly subdirectories. If this is a copy, copy the whole \
                            backup directory, with its subdirectories";
 
-/// The content of a backup. An error ends it.
+/// The content of a backup, as a stream of chunks. An error ends the stream.
 pub trait BackupParts: Stream<Item = io::Result<Bytes>> + Unpin {}
 
 impl<S: Stream<Item = io::Result<Bytes>> + Unpin> BackupParts for S {}

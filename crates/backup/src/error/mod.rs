@@ -21,7 +21,7 @@ pub enum Error {
     #[error("cannot {operation} {url}: {source}{}", source.checksum_advice(operation))]
     S3 { operation: &'static str, url: String, source: S3Error },
 
-    /// The content of a file has ended with an error. The target may be fine.
+    /// The stream that supplies the file's content has failed. The backup storage may be fine.
     #[error("cannot write {url}: {source}")]
     Content { url: String, source: io::Error },
     #[error(
@@ -55,13 +55,14 @@ pub enum Error {
 
     #[error("{} does not exist", .0.display())]
     Missing(PathBuf),
-    /// A file is missing or corrupt. A restore then looks for a chain without it.
+    /// A file is missing or corrupt. A restore then looks for another full backup and archive files
+    /// that do not need this file.
     #[error("{name} {damage}")]
     Damaged { name: Box<FileName>, damage: Damage },
     /// A file is unreadable, corrupt, renamed, or encrypted for another key.
     #[error("cannot use {}: {why}", url.display())]
     Unusable { url: PathBuf, why: String },
-    /// A full backup cannot be loaded. The message names it.
+    /// A full backup cannot be loaded. The message names the backup.
     #[error("{0}")]
     Unreadable(String),
     #[error(

@@ -7,7 +7,8 @@ const TRANSIENT_CODES: [&str; 4] = ["InternalError", "SlowDown", "RequestTimeout
 
 /// Why a request to S3 failed.
 ///
-/// It never quotes a response body: S3 repeats the access key ID and the session token there.
+/// The error never quotes a response body, because S3 repeats the access key ID and the session
+/// token there.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum S3Error {
     #[error("{0} has a space, a line break or another invalid character; remove it")]
@@ -37,8 +38,10 @@ pub enum S3Error {
 }
 
 impl S3Error {
-    /// Returns a sentence to append if the checksum headers may be why an operation has failed.
-    /// Servers have no common code for that, so it covers each unexplained rejection of a write.
+    /// Returns advice to append if the checksum headers may have caused the failure.
+    ///
+    /// Servers have no common error code for that cause, so every rejected write gets this advice,
+    /// unless its code has advice of its own.
     pub(super) fn checksum_advice(&self, operation: &str) -> &'static str {
         match self {
             S3Error::Rejected { code } if operation == "write" && advice(code).is_none() => {
@@ -51,8 +54,10 @@ impl S3Error {
 }
 
 impl From<object_store::Error> for S3Error {
-    /// This is the only place that reads the text of the library's errors. The types that hold the
-    /// URL, the status and the body of a response are private.
+    /// Classifies an error of `object_store` by its text.
+    ///
+    /// The library keeps the types with the URL, the status and the body of a response private, so
+    /// the text is the only source. No other code parses it.
     fn from(error: object_store::Error) -> Self {
         let text = error.to_string();
         // Without keys, the library ends up asking EC2's metadata service.
@@ -76,7 +81,7 @@ impl From<object_store::Error> for S3Error {
         if cause.contains("certificate") {
             return S3Error::Certificate { host, cause };
         }
-        // An error in the body of a response lacks the URL.
+        // An error that occurs while reading a response body has no URL, and so no host.
         if host.is_some() || text.contains("HTTP error") {
             return S3Error::Unreachable { host, cause };
         }

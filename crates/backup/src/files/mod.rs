@@ -1,7 +1,8 @@
-//! How the files in a target are named and identified.
+//! How the files in a backup target (a directory or an S3 prefix) are named and identified.
 //!
-//! A `name` says what a file holds, and includes its `timeline_id`. With the cluster ID, that forms
-//! a `cluster_timeline`. `file` is a file with its markers, one of which is its `checksum`.
+//! A `name` says what a file holds, and includes its `timeline_id`. The timeline ID and the cluster
+//! ID form a `cluster_timeline`. `file` describes a file together with its markers, which are empty
+//! files beside it. One kind of marker has the file's `checksum` in its name.
 
 pub mod checksum;
 pub mod cluster_timeline;

@@ -1,11 +1,11 @@
-//! The names of backups and archive files.
+//! The names of full backups and of archive files, which are incremental backups.
 //!
 //! A name says which cluster wrote the file, which moment the file ends at, and which file it
 //! continues. So listing, retention and planning a restore need neither the content nor a private
 //! key.
 //!
 //! The schedule writes each file into the directory of its hour, such as `raftkv-ID-20260301T14Z/`.
-//! Manual backups are beside those directories.
+//! Manual backups, which `raftkv backup` takes, are beside those directories.
 
 use std::fmt;
 
@@ -22,8 +22,8 @@ pub struct FileName {
     pub cluster_id: ClusterId,
     /// When a backup was taken, or the time of the last change in an archive file.
     pub time: Time,
-    /// Orders the files of a cluster in one target. It is the log index at the file's end, but a
-    /// backup may get a higher one so that it sorts last. See
+    /// Orders the files of a cluster in one target. This is the log index at the file's end, but a
+    /// backup may get a higher index so that it sorts last. See
     /// [`Listing::next_index`](crate::Listing::next_index).
     pub index: u64,
     /// The last revision in the file.
@@ -37,8 +37,9 @@ pub struct FileName {
     pub keys: Option<u64>,
     /// The checksum, if it is part of the name. Only the names of archive files can have it.
     pub checksum: Option<Checksum>,
-    /// Whether this scheduled backup is outside the directory of its hour. That happens if a
-    /// copy has lost its subdirectories. Archive files are never read from there.
+    /// Whether this scheduled backup is outside the directory of its hour. That happens if the
+    /// target was copied without its subdirectories. Archive files are never read from the top
+    /// level.
     pub is_at_top_level: bool,
 }
 
@@ -60,8 +61,10 @@ pub struct Hash(u64);
 impl Hash {
     /// Returns the hash of a journal position.
     ///
-    /// It applies SHA-256 to the hash of the log. Names are not encrypted, and two plain hashes of
-    /// the log would let a reader guess the value that was written between them.
+    /// The journal is the store's queue of changes to archive, and a position in it includes a hash
+    /// of the log. This function applies SHA-256 to that hash, because file names are not
+    /// encrypted. Two plain hashes of the log would let a reader guess the value that was written
+    /// between them.
     pub fn of(position: JournalPosition) -> Self {
         let input = [position.log_hash.to_le_bytes(), position.offset.to_le_bytes()];
         let digest = Sha256::digest(input.as_flattened());
@@ -91,8 +94,10 @@ impl FileName {
         self.kind != FileKind::Manual && self.timeline == timeline
     }
 
-    /// Whether the file is from before a scheduled backup. The index of a backup may be above its
-    /// log index, so it does not compare with that of an archive file.
+    /// Whether this file is from before the scheduled backup `backup`.
+    ///
+    /// The index in a backup's name may be above its log index, so an archive file is compared by
+    /// revision and hash instead.
     pub(crate) fn precedes(&self, backup: &FileName) -> bool {
         if self.is_archive() {
             self.revision < backup.revision || self.hash() == backup.hash()
@@ -101,8 +106,8 @@ impl FileName {
         }
     }
 
-    /// Whether the file is within a retention whose first backup is `oldest`. If that backup is
-    /// unknown, all files are.
+    /// Whether the file is within the retention period, which starts at the backup `oldest`. If
+    /// that backup is unknown, all files count as retained.
     pub(crate) fn is_retained(&self, oldest: Option<FileName>) -> bool {
         oldest.is_none_or(|oldest| !self.precedes(&oldest))
     }
@@ -167,7 +172,8 @@ impl FileName {
             checksum: hashes.get(2).and_then(|field| Checksum::parse(field)),
             is_at_top_level: false,
         };
-        // This rejects everything that the parser above has tolerated, such as a wrong extension.
+        // Formatting the name again rejects any deviation that the parser above has tolerated, such
+        // as a wrong extension.
         if name.file_name() == file_name { Some(name) } else { None }
     }
 

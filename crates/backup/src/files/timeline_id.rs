@@ -1,4 +1,7 @@
 //! The ID of a timeline, as it appears in file names.
+//!
+//! A timeline is one branch of a cluster's history, as in PostgreSQL. A cloned or rolled-back
+//! cluster starts a new timeline.
 
 use std::fmt;
 use std::str::FromStr;

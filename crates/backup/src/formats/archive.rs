@@ -1,6 +1,8 @@
-//! The format of archive files. An archive file holds the store's changes between two positions of
-//! its journal. The leader writes one every few seconds, and a restore replays them on a full
-//! backup.
+//! The format of archive files, which are incremental backups.
+//!
+//! The store queues its changes in a *journal*, and an archive file holds the changes between two
+//! positions of that journal. The leader writes a file every few seconds, and a restore replays the
+//! files on top of a full backup.
 //!
 //! ```text
 //! magic      8 bytes: "raftkvA\n"

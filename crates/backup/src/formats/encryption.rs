@@ -28,7 +28,8 @@ pub struct Recipients {
 }
 
 impl Recipients {
-    /// Parses comma-separated keys. The error never quotes them, because one may be private.
+    /// Parses comma-separated keys. The error never quotes a key, because the user may have passed
+    /// a private key by mistake.
     #[expect(deprecated, reason = "age-keygen generates X25519 keys by default")]
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut recipients = Recipients::default();
@@ -91,7 +92,8 @@ impl fmt::Debug for Recipients {
     }
 }
 
-/// Lets the stream take the output of a writer that age owns.
+/// A shared buffer. age takes ownership of one clone and writes the ciphertext to it, and the
+/// stream drains the other clone.
 #[derive(Clone, Default)]
 struct Buffer(Arc<Mutex<Vec<u8>>>);
 
@@ -134,12 +136,12 @@ impl Identities {
     }
 
     /// Rejects an unencrypted file if the operator expects encrypted files, because an attacker
-    /// needs no key to forge it.
+    /// needs no key to forge an unencrypted file.
     pub fn accept_plaintext(&self, url: &Path) -> Result<(), Error> {
         if self.rejects_plaintext { Err(Error::Plaintext(url.to_owned())) } else { Ok(()) }
     }
 
-    /// Whether there are keys, but none for the file that begins with these bytes.
+    /// Whether private keys were given, but none of them fits the file that begins with `start`.
     pub(crate) fn lacks_key_for(&self, start: &[u8]) -> bool {
         !self.is_empty() && check(start, self).is_none()
     }
@@ -170,7 +172,8 @@ impl fmt::Debug for Identities {
     }
 }
 
-/// Returns whether an encrypted file is intact, or `None` if it has a valid header for other keys.
+/// Returns whether an encrypted file is intact. Returns `None` if its header is valid, but none of
+/// the private keys can decrypt the file.
 pub fn check(file: impl BufRead, identities: &Identities) -> Option<bool> {
     let keys = identities.keys.iter().map(|key| key.as_ref() as &dyn age::Identity);
     match Decryptor::new_buffered(file).and_then(|decryptor| decryptor.decrypt(keys)) {

@@ -56,7 +56,7 @@ impl fmt::Display for Span {
 pub struct Gap {
     /// The last restorable moment before the gap, or `None` if none is known.
     pub after: Option<RestorePoint>,
-    /// The full backup that has ended it, or `None` while the gap is open.
+    /// The full backup that has ended the gap, or `None` while the gap is open.
     pub until: Option<RestorePoint>,
     pub reason: String,
 }
@@ -75,7 +75,8 @@ impl Gap {
         self.after <= other.after && ends_no_earlier
     }
 
-    /// Takes the reason from an earlier report of this gap, unless a damaged file explains it.
+    /// Copies the reason from `known`, an earlier report of this gap, if the current reason says
+    /// only that files are missing.
     pub(crate) fn inherit_reason(&mut self, known: &Gap) {
         if self.reason == FILES_MISSING && known.until == self.until && known.reason != MERGED {
             self.reason.clone_from(&known.reason);
@@ -162,7 +163,8 @@ impl Coverage {
 
     /// Adds the gaps before, between and after the spans of the retained `backups`.
     fn add_gaps(&mut self, listing: &Listing, backups: &[FileName], oldest: Option<FileName>) {
-        // Each of these files proves that its moment should be restorable.
+        // Collect the oldest retained backup and the unusable files. Each proves that its moment
+        // should be restorable, so there is a gap if no usable backup precedes the file.
         let mut expected = Vec::from_iter(oldest);
         for run in listing.unusable() {
             if run.first.kind != FileKind::Manual && run.first.is_retained(oldest) {
@@ -215,8 +217,8 @@ fn find_spans(listing: &Listing, backups: &[FileName]) -> Vec<Span> {
     spans
 }
 
-/// Returns the gap between two moments. Its reason is the first damaged file in it, if there is
-/// one.
+/// Returns the gap between two moments. If the gap contains damaged files, its reason names the
+/// first one.
 fn gap_between(listing: &Listing, after: Option<RestorePoint>, until: Option<RestorePoint>) -> Gap {
     let point_of = |name: FileName| Some(RestorePoint::end_of(name));
     let next = listing.damaged.partition_point(|run| point_of(run.first) <= after);

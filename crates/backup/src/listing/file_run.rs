@@ -1,7 +1,8 @@
 //! Summarizes consecutive archive files, so that a listing does not grow with their number.
 //!
-//! A run ends at a backup, at a branch, at a damaged file and at the end of an hour. So it can
-//! stand for its files in the chain. Each file is named after the hashes at its start and its end.
+//! A *run* is a series of archive files, each of which continues the previous one. A run ends at a
+//! backup, at a branch, at a damaged file and at the end of an hour. So a listing can treat a whole
+//! run as one link of the chain. Each file is named after the hashes at its start and its end.
 //! These five archive files form the runs `a-c`, `c-e` and `e-f`:
 //!
 //! ```text
@@ -67,7 +68,7 @@ impl FileRun {
         self.files += 1;
     }
 
-    /// Finds this run's files among those of its hour. Returns `None` if one has disappeared.
+    /// Finds this run's files in the listing of its hour. Returns `None` if a file has disappeared.
     pub(crate) fn find_files(&self, hour: &[ListedFile]) -> Option<Vec<ListedFile>> {
         let own = hour.iter().filter(|file| file.name.is_archive() && file.name.timeline == self.first.timeline);
         let by_hash = BTreeMap::from_iter(own.map(|file| (file.name.hash(), *file)));

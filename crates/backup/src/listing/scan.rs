@@ -2,8 +2,8 @@
 //! memory. [`TargetScan::list`] summarizes them as [`FileRun`]s, which are runs of consecutive
 //! archive files.
 //!
-//! A path starts with the cluster ID and the time. So a range of paths has the files of one cluster
-//! from some hour on, and a target can list it without the older ones.
+//! A path starts with the cluster ID and the time. So the files of one cluster from some hour on
+//! form a contiguous range of paths, and the target can list that range without the older files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,9 +23,9 @@ const HOUR_MILLIS: u64 = 3_600_000;
 /// A background scan reads at most 20,000 names per second.
 const PAUSE_PER_FILE: Duration = Duration::from_micros(50);
 
-/// To bound its memory, a background scan fails if it finds more than this many runs beyond
-/// those of a healthy target. A healthy target has up to [`USUAL_RUNS`] for each hour and for
-/// each backup.
+/// To bound its memory, a background scan fails if it finds more than this many runs beyond those
+/// of a healthy target. A healthy target has up to [`USUAL_RUNS`] runs for each hour and for each
+/// backup.
 const EXTRA_RUNS_MAX: usize = 50_000;
 const USUAL_RUNS: usize = 3;
 
@@ -77,7 +77,7 @@ impl<'a> TargetScan<'a> {
     }
 
     /// Like [`TargetScan::list`], but ends a run at each of these hashes, so that the caller can
-    /// find them in the listing.
+    /// find the hashes in the listing. A listing omits the hashes inside a run.
     pub(crate) async fn list_split(
         self,
         hashes: &[Hash],
@@ -140,7 +140,7 @@ impl<'a> TargetScan<'a> {
     }
 }
 
-/// The runs of the hours so far.
+/// The runs of the hours that a scan has read so far.
 #[derive(Default)]
 struct ScanSummary {
     runs: Vec<FileRun>,
@@ -170,7 +170,8 @@ impl ScanSummary {
 }
 
 impl Target {
-    /// Returns the clusters that have files in the target. It lists only the first files of each.
+    /// Returns the clusters that have files in the target. It lists only the first files of each
+    /// cluster, and skips the rest.
     pub async fn clusters(&self) -> Result<Vec<ClusterId>, Error> {
         // A cluster ID is hexadecimal.
         let list_from = |start: String| self.list(start..after("raftkv-f"));

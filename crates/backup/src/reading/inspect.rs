@@ -53,8 +53,8 @@ fn directory(path: &Path) -> Result<InspectionReport, Error> {
             let cluster = of_cluster(owner.cluster_id);
             lines.push(format!("member {}{cluster}, bootstrap hash {:016x}", owner.id, owner.bootstrap_hash));
         }
-        // The directory has no identity, but a mark or set-aside files show that a member has used
-        // it.
+        // The directory has no identity file. But it is marked as unsafe, or has data that was set
+        // aside after a fault, so a member has used it.
         Ok(None) if !lines.is_empty() => return Ok(InspectionReport { lines, state: None, is_corrupt: true }),
         Ok(None) => return Err(StartError::NothingToResume { data_dir: path.to_owned() }.into()),
         Err(error @ StartError::Wal(WalError::OtherFormat { .. })) => return Err(error.into()),
@@ -92,8 +92,10 @@ fn directory(path: &Path) -> Result<InspectionReport, Error> {
     Ok(InspectionReport { lines, state: salvaged.map(|salvaged| salvaged.state.expect_loaded().clone()), is_corrupt })
 }
 
-/// Reads a data directory with which its member cannot start, and returns a sentence that tells the
-/// operator what to do if the other members have no quorum.
+/// Returns advice for the operator of a member that cannot start with the data directory `path`.
+///
+/// The advice applies if the other members have no quorum, and depends on how much of the directory
+/// is readable.
 pub fn advice_without_quorum(path: &Path) -> &'static str {
     // Whatever keeps the files from being read would also make a recovery fail.
     advise(offline::salvage::<Store>(path).ok().as_ref())

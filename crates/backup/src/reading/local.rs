@@ -26,7 +26,7 @@ use crate::{Error, FLAT_TARGET, ListedFile};
 /// A backup in a local file, with a list of the archive files that lead from there to a moment.
 pub struct LocalBackup {
     pub(crate) file: LocalFile,
-    /// Its name, if it was chosen from a listing.
+    /// The backup's name, if the backup was chosen from a listing.
     pub(crate) name: Option<FileName>,
     /// Whether that listing has scheduled backups at its top level, where no archive file is read.
     pub(crate) is_from_flat_target: bool,
@@ -57,14 +57,14 @@ pub(crate) struct TemporaryCopy {
 }
 
 impl LocalChain {
-    /// Returns the state at the moment.
+    /// Returns the state at the wanted revision or time.
     pub fn load(&self) -> Result<State, Error> {
         let mut state = self.backup.read()?;
         self.replay(&mut state)?;
         Ok(state)
     }
 
-    /// Applies the archive files to the state of the backup, up to the moment.
+    /// Applies the archive files to the state of the backup, up to the wanted revision or time.
     pub fn replay(&self, state: &mut State) -> Result<(), Error> {
         self.backup.check_name(state)?;
         for (name, file) in &self.archives {
@@ -109,7 +109,7 @@ impl LocalBackup {
         offline::open_snapshot(self.path(), crate::ETCDCTL_TRAILER).map_err(|why| self.file.unusable(why))
     }
 
-    /// Checks that the backup, which has this state, is what its name says.
+    /// Checks that the backup's content, which was loaded into `state`, matches its file name.
     pub(crate) fn check_name(&self, state: &State) -> Result<(), Error> {
         let Some(name) = self.file.name() else { return Ok(()) };
         let cluster_id = self.open()?.cluster_id;
@@ -128,8 +128,8 @@ impl LocalBackup {
         Ok(())
     }
 
-    /// Applies the next archive file, up to the moment. Visits its changes of the wanted keys, from
-    /// old to new.
+    /// Applies the next archive file, up to the wanted revision or time. Calls `visit` for each of
+    /// the file's changes to a wanted key, from old to new.
     pub(crate) fn apply(
         &self,
         state: &mut State,
@@ -143,13 +143,15 @@ impl LocalBackup {
         };
         let content = file.read(&self.identities)?;
         let (header, records) = archive::decode(&name, &content).map_err(unusable)?;
-        // The moment is in the last file. Earlier ones may have later times, from a wrong clock.
+        // Only the last file contains the wanted moment. Earlier files are replayed in full, even
+        // if a wrong clock has given their changes later times.
         let is_last = self.archives.last().is_some_and(|last| last.name == name);
         let until = if is_last { self.until } else { None };
         let replayed = state.replay([header.start, header.end], records, until, is_wanted, visit);
         replayed.map_err(|why| file.unusable(why))?;
         if is_last {
-            // The archive lacks the renewals of leases, so each granted lease gets its full TTL.
+            // Archive files do not record lease renewals, so a lease that was kept alive could look
+            // expired. Give each granted lease its full TTL.
             state.renew_granted_leases();
         }
         Ok(())

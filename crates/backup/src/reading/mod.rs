@@ -1,9 +1,9 @@
 //! Finds, checks and restores backups.
 //!
-//! `timelines` chooses a cluster and a timeline, and `catalog` lists its files. `fetch` finds those
-//! for a moment, and `local` replays them. `restore` creates a data directory from the result, or
-//! recovers one after a disaster. `verify` checks the content of a file, and `inspect` a backup or
-//! a data directory.
+//! `timelines` chooses a cluster and a timeline, and `catalog` lists its files. `fetch` finds the
+//! files for a revision or a time, and `local` replays them. `restore` creates a data directory
+//! from the result, or recovers a data directory after a disaster. `verify` checks the content of a
+//! file, and `inspect` reports on a backup or a data directory.
 
 pub mod catalog;
 pub mod fetch;

@@ -17,7 +17,7 @@ use raftkv_store::backup::{InvalidSnapshot, State, Store, read_key_count, read_r
 use raftkv_store::moment::Time;
 use tokio::task::JoinSet;
 
-/// The start of 2025. An earlier clock has not been set.
+/// The start of 2025. A system clock that shows an earlier time counts as unset.
 const CLOCK_MIN: Duration = Duration::from_secs(1_735_689_600);
 
 /// The highest average rate at which a lost cluster is assumed to have written.
@@ -30,8 +30,8 @@ const BUMPED_REVISION_MAX: u64 = 1 << 52;
 /// How long a cluster may keep writing at the highest rate after an export to etcd.
 const EXPORT_MARGIN: Duration = Duration::from_secs(3600);
 
-/// The least default increase for a snapshot of etcd. Copying the file resets its time, so its age
-/// is unknown.
+/// The minimum revision bump for an etcd snapshot, unless the operator chooses one. Copying the
+/// file resets its modification time, so the snapshot's age is unknown.
 const ETCD_BUMP_MIN: u64 = 1_000_000_000;
 
 /// How a new cluster chooses its first revision.
@@ -156,7 +156,7 @@ pub fn read_backup(path: &Path) -> Result<State, Error> {
     match read_snapshot(backup.data) {
         Ok(state) => Ok(state),
         Err(error) => {
-            // If the file is corrupt, this error says where.
+            // If the file is corrupt, prefer the error of `verify_backup`, which says where.
             verify_backup(path)?;
             Err(error.into())
         }
@@ -180,7 +180,7 @@ pub fn restore(
     match offline::restore(backup, crate::ETCDCTL_TRAILER, data_dir, own, prepare) {
         Ok(store) => Ok(summarize(store.expect_loaded())),
         Err(_) if backup.exists() && !backup.is_file() => Err(Error::NotAFile(backup.to_owned())),
-        // If the backup is at fault, this error says where it is corrupt.
+        // If the backup is corrupt, prefer the error of `verify_backup`, which says where.
         Err(error) => {
             verify_backup(backup)?;
             Err(error)
@@ -219,7 +219,7 @@ pub fn bump_for_etcd(state: &State) -> Result<u64, Error> {
     default_bump(state, EXPORT_MARGIN)
 }
 
-/// Returns the increase of the revision for a cluster that may still write for `margin`.
+/// Returns the default revision bump, assuming that the old cluster keeps writing for `margin`.
 fn default_bump(state: &State, margin: Duration) -> Result<u64, Error> {
     let switched = UNIX_EPOCH.elapsed().unwrap_or_default() + margin;
     Ok(first_revision(state, FirstRevision::FromClock, switched)? - state.revision())
@@ -239,7 +239,8 @@ fn first_revision(state: &State, first: FirstRevision, now: Duration) -> Result<
     let revision = match first {
         FirstRevision::FromClock => revision_from_clock(last, written, now),
         FirstRevision::BumpBy(bump) => last.saturating_add(bump),
-        // A watcher may start at the first revision, and a backup lacks the events of `last`.
+        // A backup lacks the events of `last`. A watcher may start at the new cluster's first
+        // revision and would miss them, so advance by one.
         FirstRevision::Keep => last.saturating_add(1),
     };
     // With a clock that is unset or behind, `revision_from_clock` returns `last`.
@@ -249,12 +250,13 @@ fn first_revision(state: &State, first: FirstRevision, now: Duration) -> Result<
     if revision > BUMPED_REVISION_MAX { Err(Error::RevisionTooHigh(revision)) } else { Ok(revision) }
 }
 
-/// Returns a revision that the lost cluster cannot have passed. It was at `last` at the time
-/// `written`.
+/// Returns a revision that the lost cluster cannot have passed. That cluster was at the revision
+/// `last` at the time `written`.
 ///
 /// Usually, this is the revision of a cluster that has written at the highest rate since 2025. It
 /// depends only on the clock, so it also exceeds the revisions of clusters from earlier restores.
-/// Data that is ahead of that count, for example after `--bump-revision`, counts from `last`.
+/// If the data is ahead of that count, for example after `--bump-revision`, the count starts at
+/// `last` and `written` instead.
 fn revision_from_clock(last: u64, written: Duration, now: Duration) -> u64 {
     let revisions_since = |start: Duration| {
         let elapsed = now.saturating_sub(start.max(CLOCK_MIN));
@@ -316,13 +318,14 @@ impl Survivor {
         Ok(())
     }
 
-    /// Returns the views of the former peers that are running.
+    /// Asks the former peers for their view of the cluster, and returns the responses.
     async fn survey(&self, tls: &Tls) -> Result<Vec<ClusterView>, Error> {
         let mut requests = JoinSet::new();
         for url in self.peer_urls(tls).await? {
             let tls = tls.clone();
             requests.spawn(async move {
-                // There is only one attempt, so wait for a slow name server. Discovery reports a failure.
+                // There is only one attempt, so wait for a slow name server. If the lookup fails,
+                // `discover` fails, too.
                 raftkv_log::resolve(&url.authority()).await.ok();
                 raftkv_log::discover(&tls, &url).await
             });
@@ -348,10 +351,10 @@ impl Survivor {
         let own = members.iter().find(|member| member.id == self.directory.member());
         let own_urls = own.map(|own| own.urls.as_slice()).unwrap_or_default();
         let mut urls = BTreeSet::from_iter(members.iter().flat_map(|member| member.urls.clone()));
-        // An unrelated process may use this member's port on loopback.
+        // Skip this member's own loopback URLs, because an unrelated process may now use the port.
         urls.retain(|url| !(url.is_loopback() && own_urls.contains(url)));
-        // The log lacks the members that joined after a corruption, but they keep dialing this
-        // member.
+        // A corrupt log lacks the members that joined after the corrupt entry. Those members keep
+        // dialing this one, so listen at its peer port to find them.
         if !self.salvaged.corruption.is_empty()
             && let Some(port) = own_urls.first().map(PeerUrl::port)
         {

@@ -1,12 +1,14 @@
 //! Finds the timelines in a target, and describes them so that an operator can choose one.
 //!
-//! No rule can make that choice. The latest timeline may be a rehearsal, an empty cluster that
+//! A timeline is the series of backups that one cluster writes. No rule can choose the right one
+//! automatically: the latest timeline may come from a restore rehearsal, an empty cluster that
 //! bootstrapped after all disks were lost, or an old VM snapshot that ran for a minute.
 
 use super::catalog::Catalog;
 use crate::{ClusterTimeline, Error, FileName, RestorePoint, Target};
 
-/// Returns the timelines that `wanted` includes, or all of them. The one that ends last is last.
+/// Returns the timelines that `wanted` includes, or all of them, sorted by their newest file's
+/// time.
 pub async fn find(target: &Target, wanted: Option<ClusterTimeline>) -> Result<Vec<Catalog<'_>>, Error> {
     let ids = match wanted {
         Some(id) => vec![id],
@@ -35,8 +37,8 @@ pub async fn choose(target: &Target, wanted: Option<ClusterTimeline>) -> Result<
     }
 }
 
-/// Returns a paragraph for each timeline, after an empty line. It reads no backup, and needs no
-/// key.
+/// Returns a paragraph for each timeline, each preceded by an empty line. This reads no backup, so
+/// it needs no private key.
 pub fn describe(catalogs: &[Catalog<'_>]) -> String {
     let mut text = String::new();
     for catalog in catalogs {

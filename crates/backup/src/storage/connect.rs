@@ -9,7 +9,8 @@ use object_store::{ClientConfigKey, RetryConfig};
 use super::http_client::{self, CONNECT_TIMEOUT};
 use crate::error::s3::S3Error;
 
-/// These limit the retries of a request for credentials. A machine without a role must fail soon.
+/// Limits for retrying a request for credentials. They are low, so that the request fails quickly
+/// on a machine without an IAM role.
 const RETRIES_MAX: usize = 2;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -24,8 +25,9 @@ pub fn client(bucket: &str) -> Result<AmazonS3, S3Error> {
         Some(endpoint) => is_plain(&endpoint)?,
         None => false,
     };
-    // Without this, even a plain connection fails on a machine that has no CA certificates. A web
-    // identity still needs them, because the client exchanges its token over HTTPS.
+    // Skip loading the CA certificates for a plain HTTP endpoint. Otherwise the client would fail
+    // on a machine that has none. A web identity still needs the certificates, because the client
+    // exchanges its token over HTTPS.
     let needs_no_ca = is_plain && get(Setting::WebIdentityTokenFile).is_none();
     let has_checksum = get(Setting::Checksum).is_some();
     let mut builder = builder

@@ -14,7 +14,7 @@ pub type FileContent<'a> = BoxStream<'a, Result<Bytes, Error>>;
 pub type FileSizes<'a> = BoxStream<'a, Result<(String, u64), Error>>;
 
 impl Checksum {
-    /// Reads a file to its end.
+    /// Reads a file to its end, and returns its checksum.
     pub(crate) async fn read(mut content: FileContent<'_>) -> Result<Self, Error> {
         let mut digest = ChecksumHasher::default();
         while let Some(part) = content.try_next().await? {

@@ -1,8 +1,9 @@
 //! Reads and writes a `target`, which is a `directory` or an S3 `bucket`.
 //!
-//! `location` parses its URL, and `content` has the streams that both kinds return. In a directory,
-//! `partial_file` publishes a file durably, and `room` keeps the space that the log needs.
-//! For S3, `connect` has the settings, `http_client` the timeouts, and `retry` the retries.
+//! `location` parses its URL, and `content` has the streams that both kinds of target return. In a
+//! directory, `partial_file` publishes a file durably, and `room` reserves the disk space that the
+//! raft log needs. For S3, `connect` has the settings, `http_client` the timeouts, and `retry` the
+//! retries.
 
 pub mod bucket;
 pub mod connect;

@@ -88,7 +88,8 @@ impl Write for PartialFile {
 
 /// Creates a file without a directory entry, so that not even `kill -9` leaves it behind.
 ///
-/// Its path is that of its descriptor. On macOS, all files opened from there share one offset.
+/// The file's path is `/dev/fd/N`. On macOS, all handles that are opened through that path share
+/// one offset, so each reader must rewind.
 pub(crate) fn unnamed_file(directory: &Path) -> io::Result<NamedTempFile> {
     let file = tempfile::tempfile_in(directory)?;
     let mut path = TempPath::try_from_path(format!("/dev/fd/{}", file.as_raw_fd()))?;

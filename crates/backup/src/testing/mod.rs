@@ -43,7 +43,8 @@ pub struct Storage {
     pub written: Vec<FileName>,
     /// The files that members have deleted, in order.
     pub deleted: Vec<FileName>,
-    /// What a copy that receives no deletions has besides `files`, including unfinished files.
+    /// The deleted files and the unfinished ones, which a replica of the target would still have if
+    /// it received no deletions.
     pub removed: BTreeMap<String, Vec<u8>>,
     /// How often members have begun to upload a full backup.
     pub backup_attempts: u64,
@@ -53,7 +54,7 @@ pub struct Storage {
 }
 
 impl Storage {
-    /// Returns the files of a copy that receives no deletions.
+    /// Returns the files of a replica of the target that receives no deletions.
     pub fn replica(&self) -> BTreeMap<String, Vec<u8>> {
         self.removed.clone().into_iter().chain(self.files.clone()).collect()
     }
@@ -110,7 +111,7 @@ impl MemoryTarget {
         files.map(|(name, content)| (name.clone(), content.len() as u64)).collect()
     }
 
-    /// The log is on another disk.
+    /// Returns the free space. The simulated target shares no disk with the raft log.
     pub(crate) async fn room(&self) -> Result<Room, Error> {
         self.request("find the free space in", "").await?;
         Ok(if self.outage() == Some(Outage::Full) { Room::default() } else { Room::UNLIMITED })
@@ -133,7 +134,7 @@ impl MemoryTarget {
         self.request_write(&partial).await?;
         let checksum = Checksum::of(&[Bytes::from(content.clone())]);
         self.publish(&partial, name, content)?;
-        // If this fails, the file exists without its writer's knowledge.
+        // If this request fails, the file exists although its writer sees an error.
         self.request("sync", "").await?;
         Ok(checksum)
     }

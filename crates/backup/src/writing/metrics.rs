@@ -9,7 +9,7 @@ use raftkv_store::moment::Time;
 
 use super::status::{BackupStatus, StatusRecord};
 
-/// The metrics of scheduled backups, and the status that they show.
+/// The metrics of scheduled backups, and the status from which they were last set.
 #[derive(Debug)]
 pub struct Metrics {
     /// `None` without `--backup-to`.

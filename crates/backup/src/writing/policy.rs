@@ -12,7 +12,8 @@ use raftkv_store::verdict::{ClusterProblem, ProblemKind};
 
 use crate::Recipients;
 
-// The values of `BACKUP_ALLOW_PLAINTEXT`. The safe one is larger, so one voter can enforce it.
+// The values of `BACKUP_ALLOW_PLAINTEXT`. The safe value is the larger one, so a single voter can
+// forbid plaintext.
 const PLAINTEXT_ALLOWED: u64 = 0;
 const PLAINTEXT_FORBIDDEN: u64 = 1;
 
@@ -44,7 +45,7 @@ impl BackupPolicy {
         BackupPolicy::read(|name| settings.value(name)).expect("a member with a schedule announces its policy")
     }
 
-    /// Returns the policy in effect if all voters have announced theirs.
+    /// Returns the policy in effect, or `None` until every voter has announced its flags.
     pub(crate) fn agreed(settings: &SharedSettings) -> Option<BackupPolicy> {
         BackupPolicy::read(|name| settings.agreed(name))
     }

@@ -39,7 +39,7 @@ pub struct StatusRecord {
     /// The first and the last moment that can be restored. There may be gaps between them.
     pub oldest: Option<RestorePoint>,
     pub newest: Option<RestorePoint>,
-    /// Whether a member without public keys must refuse to write.
+    /// Whether the backups are encrypted, so that a member without public keys must not write any.
     pub requires_encryption: bool,
     /// When the last complete check of the files' presence and size began.
     pub checked: Option<Time>,
@@ -59,13 +59,13 @@ pub struct StatusRecord {
     #[serde(rename = "other_histories")]
     pub other_timelines: Vec<OtherTimeline>,
 
-    // The status omits the following fields.
+    // `/status` omits the following fields.
     /// Records of this cluster's verified backups, oldest first. The retention policy uses them to
     /// decide which files to delete.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) receipts: Vec<BackupReceipt>,
-    /// The writer tokens that this cluster has issued recently. They let the leader detect that a
-    /// clone has written to its timeline.
+    /// The writer tokens that this cluster has issued recently. The leader stores a token in the
+    /// target. If it finds another cluster's token there, a clone has written to its timeline.
     #[serde(skip_serializing_if = "WriterTokens::is_empty")]
     pub(crate) tokens: WriterTokens,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -80,7 +80,7 @@ pub struct StatusRecord {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct VerificationRound {
     pub number: u64,
-    /// The cluster's monotonic clock at its start.
+    /// The cluster's monotonic clock at the start of the round.
     pub clock_millis: u64,
 }
 
@@ -88,7 +88,7 @@ pub(crate) struct VerificationRound {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OtherTimeline {
     pub id: ClusterTimeline,
-    /// Whether a clone has written it within the last minute.
+    /// Whether a clone has written to this timeline within the last minute.
     pub is_live: bool,
 }
 
@@ -268,7 +268,7 @@ impl StatusRecord {
         self.last.as_ref()?.name()
     }
 
-    /// Returns the last backup, or the newest archive file if that continues it.
+    /// Returns the last backup, or the newest archive file if that file has a later revision.
     pub(crate) fn newest_file(&self) -> Option<&WrittenFile> {
         let backup = self.last_backup()?;
         let is_later = |archive: &&WrittenFile| archive.name().is_some_and(|name| name.revision > backup.revision);
@@ -303,7 +303,8 @@ pub struct BackupStatus {
 }
 
 impl BackupStatus {
-    /// Returns the problems for the verdict. `id` is the member that has this status.
+    /// Returns the backup problems for the verdict, which is the cluster's health report. `id` is
+    /// the member that has this status.
     pub(crate) fn problems(&self, id: MemberId) -> Vec<ClusterProblem> {
         let StatusRecord { error, verify_error, gaps, other_timelines, .. } = &self.record;
         let mut problems = Vec::new();

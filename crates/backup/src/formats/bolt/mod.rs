@@ -148,8 +148,10 @@ impl BoltDatabase {
     }
 }
 
-/// Checks the element count of a page, which has no checksum. The first key follows the last
-/// element, and only the root of a bucket can be empty.
+/// Checks that the element count of a page is plausible, because no checksum covers it.
+///
+/// The first key must directly follow the last element, and only the root page of a bucket may be
+/// empty.
 fn has_count(page: &[u8], kind: u64, count: usize, depth: usize) -> io::Result<bool> {
     if count == 0 {
         return Ok(depth == 0 && page.iter().skip(HEADER_BYTES).take(ELEMENT_BYTES).all(|byte| *byte == 0));

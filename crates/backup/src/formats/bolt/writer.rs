@@ -1,7 +1,7 @@
 //! Writes a bbolt database as a stream, from the leaves of each bucket up to its root.
 //!
 //! The meta pages come first, and need the size of the database. So the content is produced twice:
-//! once to count the pages, and once to write them. The [parent module](super) describes their
+//! once to count the pages, and once to write them. The [parent module](super) describes the page
 //! layout.
 
 use std::io::{self, Write};
@@ -43,7 +43,7 @@ pub fn write(out: &mut dyn Write, fill: impl Fn(&mut BoltWriter<'_>) -> io::Resu
     Ok(layout.pages * PAGE_BYTES as u64)
 }
 
-/// What the meta pages say about the others.
+/// The ID of the root page and the number of pages, which the meta pages record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct PageLayout {
     root: u64,

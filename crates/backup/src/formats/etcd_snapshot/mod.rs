@@ -193,7 +193,9 @@ impl EtcdSnapshot {
     }
 }
 
-/// Checks that no change lies between two others. Each is a revision, and a position in it.
+/// Checks that `next` directly follows the previous change, so that no change is missing.
+///
+/// A change is identified by its revision and its position within that revision.
 fn check_successor((revision, position): (u64, u64), next: (u64, u64)) -> io::Result<()> {
     if next == (revision, position + 1) || next == (revision + 1, 0) {
         return Ok(());
@@ -211,7 +213,8 @@ fn leading_number(bytes: &[u8]) -> io::Result<u64> {
     revision.ok_or_else(|| corrupt("it is corrupt: a revision is invalid"))
 }
 
-/// Fails if etcd has the database open, and keeps it from starting until the lock is dropped.
+/// Fails if etcd has the database open, and otherwise keeps etcd from starting until the lock is
+/// dropped.
 pub fn lock(file: File) -> io::Result<FileLock> {
     FileLock::shared(file.into()).map_err(|error| match error {
         TryLockError::WouldBlock => io::Error::other("etcd is still running; stop it first"),
@@ -229,7 +232,8 @@ fn verify(file: &File, database_bytes: u64) -> io::Result<()> {
 }
 
 fn sha256(mut file: &File, database_bytes: u64) -> io::Result<[u8; SHA256_BYTES as usize]> {
-    // On macOS, the readers of a download share its offset.
+    // A downloaded file is opened through `/dev/fd`. On macOS, all such handles share one offset,
+    // which another reader may have moved.
     file.rewind()?;
     let mut hash = Sha256::new();
     for chunk in read_chunks(file.take(database_bytes)) {
@@ -249,7 +253,8 @@ fn bounds(key: &[u8], range_end: &[u8]) -> Bounds {
     Bounds { start: key.max(Bounds::FIRST_KEY).to_vec(), end }
 }
 
-/// Returns a warning if clients could not write a value again unless the server has `flag`.
+/// Returns a warning if a stored value exceeds the default size limit. Clients could not write that
+/// value again unless the operator raises `flag`.
 fn warn_of_large_values(state: &State, flag: &str) -> Option<String> {
     let largest = state.iter().map(|(_, found)| found.value.len()).max()?;
     if largest <= DEFAULT_VALUE_BYTES_MAX {

@@ -66,8 +66,8 @@ pub fn write(state: &State, root_password: Option<&PasswordHash>, mut file: &Fil
     Ok(warnings)
 }
 
-/// Streams the database for `etcdctl snapshot save`, without the SHA-256. It converts the same as
-/// [`write()`], and fails only if `out` does, or if the copy is aborted.
+/// Streams the database for `etcdctl snapshot save`, without the SHA-256. It converts the state as
+/// [`write()`] does, and fails only if writing to `out` fails, or if the copy is aborted.
 pub fn save(copy: &SnapshotCopy, members: &[MemberStatus], out: &mut dyn Write) -> io::Result<()> {
     write_database(copy, None, members, out).map(drop)
 }
@@ -134,12 +134,12 @@ pub(super) fn change_name(revision: u64, position: u64, is_deletion: bool) -> Ve
 }
 
 fn write_meta(copy: &SnapshotCopy, out: &mut BoltWriter<'_>) -> io::Result<()> {
-    // etcd recognizes the format of 3.5 by `confState` and `term`. A restore has its own raft
-    // state.
+    // etcd recognizes the format of 3.5 by `confState` and `term`. Their values are placeholders,
+    // because a restore creates its own raft state.
     out.put("confState", r#"{"voters":[1]}"#)?;
     out.put("consistent_index", 1_u64.to_be_bytes())?;
-    // etcd lets a watcher start at the compacted revision, so all changes of that one must be
-    // there.
+    // etcd lets a watcher start at the compacted revision, so the snapshot must have all changes of
+    // that revision.
     let compacted = copy.with(|state| state.first_complete_revision())?;
     if compacted > 1 {
         for name in COMPACTIONS {
@@ -159,8 +159,10 @@ fn write_leases(copy: &SnapshotCopy, out: &mut BoltWriter<'_>) -> io::Result<()>
     out.end_bucket(LEASES)
 }
 
-/// A lease that stands for a single key's TTL gets only its remaining time. A granted lease gets
-/// its full TTL.
+/// Returns the TTL that a lease gets in etcd.
+///
+/// raftkv implements the TTL of a single key as a lease of its own, which gets only its remaining
+/// time. A lease that a client was granted gets its full TTL.
 fn ttl_seconds(lease: store::Lease, now: StoreInstant) -> u64 {
     let ttl_millis = if lease.is_of_key { lease.deadline.millis_since(now) } else { lease.ttl_millis };
     ttl_millis.div_ceil(1000).clamp(1, TTL_SECONDS_MAX)
@@ -204,7 +206,8 @@ fn write_users(auth: &Auth, root_password: Option<&PasswordHash>, out: &mut Bolt
             Some(hash) if hash.bcrypt_cost().is_some() => Bytes::from(hash.0.clone()),
             Some(_) | None => Bytes::new(),
         };
-        // No password matches an empty hash. With `no_password`, etcd would also ignore a new one.
+        // A hash that etcd cannot verify becomes empty, so no password matches it. Such a user does
+        // not get `no_password`, because etcd would then also ignore a new password.
         let options = Some(UserAddOptions { no_password: hash.is_none() });
         let user = User { name: name.clone().into(), password, roles: user.roles.iter().cloned().collect(), options };
         out.put(name, user.encode_to_vec())?;

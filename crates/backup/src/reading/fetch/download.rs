@@ -20,15 +20,16 @@ use crate::{Bucket, Damage, Error, FileName, ListedFile, Target};
 /// Concurrent downloads of archive files. An hour of changes has up to 720 small ones.
 pub const DOWNLOADS_MAX: usize = 16;
 
-/// The size of the archive files that wait for a replay. A larger file is a batch of its own.
+/// The maximum total size of a batch of downloaded archive files that wait for their replay. A
+/// larger file is a batch of its own.
 const BATCH_BYTES_MAX: u64 = 16 << 20;
 
 impl Fetch<'_> {
     /// Downloads and verifies files, and fails with [`Error::Damaged`] at the first that is not
     /// intact.
     ///
-    /// S3 objects go into one temporary file, because a file for each could exceed the descriptor
-    /// limit. Files in a directory are used in place.
+    /// S3 objects go into one temporary file, because a file per object could exceed the file
+    /// descriptor limit. Files in a directory are used in place.
     pub(super) async fn download(
         &self,
         target: &Target,

@@ -4,8 +4,9 @@
 //! leader writes the journal to the target and reads the file back. Then it *releases* those
 //! changes: it proposes a command that removes them from the journal on all members.
 //!
-//! The [crate documentation](crate) defines the record and timelines. A
-//! [`TimelineClaim`](crate::listing::timeline::TimelineClaim) names the writer of a timeline.
+//! The *record* is the backup status that the leader replicates. The [crate documentation](crate)
+//! defines timelines. A *claim* ([`TimelineClaim`](crate::listing::timeline::TimelineClaim)) is an
+//! entry in the target that names the writer of a timeline.
 
 use std::time::Duration;
 
@@ -38,15 +39,15 @@ const INTERVAL: Duration = Duration::from_secs(5);
 /// A journal of this size is uploaded early, so that it stays far below its limit.
 pub const FILE_BYTES: u64 = 4 << 20;
 
-/// A larger file is encrypted during its upload, which saves a copy in memory. Its name then lacks
-/// its checksum.
+/// A larger file is encrypted during its upload, which saves a copy in memory. Its checksum is then
+/// unknown when the upload starts, so the checksum is not part of its name.
 const ENCRYPTED_BYTES_MAX: u64 = 32 << 20;
 
 /// The delay after a failure doubles between these.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(500);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(8);
 
-/// How many times a member that stops repeats a failed upload.
+/// How many times a member retries a failed upload during its shutdown.
 const STOP_RETRIES: usize = 4;
 
 const DISK_SHORT: &str = "the backup storage was unavailable, and the data disk had no space to queue more changes";
@@ -68,10 +69,10 @@ impl<'a> Archiver<'a> {
     pub async fn run(&self) {
         let mut poller = Poller::new();
         let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
-        // Changes wait until then, unless they reach `FILE_BYTES`.
+        // Changes wait until `upload_at`, unless their size reaches `FILE_BYTES`.
         let mut upload_at = Instant::now();
-        // Without changes, an attempt still renews the claim on the timeline, and checks that the
-        // newest file exists.
+        // An attempt is due at `attempt_at` even without changes. It then only renews the claim on
+        // the timeline, and checks that the newest file exists.
         let mut attempt_at = Instant::now();
         loop {
             poller.until(|| self.needs_upload(upload_at) || Instant::now() >= attempt_at).await;
@@ -94,8 +95,8 @@ impl<'a> Archiver<'a> {
         }
     }
 
-    /// Repeats the claim while an upload holds up [`Archiver::run`]. On a slow link, the cluster
-    /// would otherwise seem dead to a clone and to `raftkv delete-backups`.
+    /// Renews the claim on the timeline while an upload holds up [`Archiver::run`]. On a slow link,
+    /// the cluster would otherwise seem dead to a clone and to `raftkv delete-backups`.
     pub async fn claim_during_uploads(&self) {
         loop {
             sleep(INTERVAL).await;
@@ -134,8 +135,8 @@ impl<'a> Archiver<'a> {
 
         let has_changes = journal.size_bytes() > 0;
         if has_changes {
-            // Only the next full backup can make archive files obsolete, so they must leave room
-            // for it.
+            // Leave room for the next full backup, too. Only a full backup lets older archive files
+            // expire, so the space could otherwise never be freed.
             let bytes = journal.size_bytes() + scheduler.source.size_bytes();
             scheduler.check_room(target, DiskAmount { bytes, files: ARCHIVE_FILES + BACKUP_FILES }).await?;
         }
@@ -146,8 +147,8 @@ impl<'a> Archiver<'a> {
     /// Discards the journal if uploads fail or hang, and the log needs its space. Each snapshot
     /// contains the journal, so a failing target could otherwise fill the disk and stop writes.
     ///
-    /// It does the same if uploads fail, and the journal has become too large for the voters'
-    /// memory.
+    /// The journal is also discarded if uploads fail and the journal has become too large for the
+    /// voters' memory.
     pub async fn discard_stuck_journal(&self) {
         let Scheduler { source, log, .. } = self.leader.scheduler;
         let mut poller = Poller::new();
@@ -207,10 +208,13 @@ impl<'a> Archiver<'a> {
     }
 }
 
-/// Uploads the journal of a member that stops, without releasing it. Followers do so too, because
-/// they cannot know whether a leader will outlive them.
+/// Uploads the journal during a member's shutdown, without releasing the changes.
+///
+/// Followers upload their journals, too, because they cannot know whether a leader will outlive
+/// them.
 pub async fn upload_at_stop(scheduler: &Scheduler) -> Result<(), Error> {
-    // A member that loads a snapshot has no change that the leader lacks.
+    // The journal is unreadable while the member loads a snapshot. Such a member has no change that
+    // the leader lacks, so there is nothing to upload.
     let Ok(copy @ JournalCopy { journal, .. }) = &scheduler.source.read_journal() else { return Ok(()) };
     if journal.size_bytes() == 0 {
         return Ok(());
@@ -234,7 +238,8 @@ pub async fn upload_at_stop(scheduler: &Scheduler) -> Result<(), Error> {
     for _ in 0..STOP_RETRIES {
         let Err(error) = attempt().await else { return Ok(()) };
         debug!(%error, "cannot back up the last writes before shutdown; retrying");
-        // Members that write the same object can make each other fail, so their delays differ.
+        // Members that write the same object at once can make each other fail, so each member
+        // derives its delay from its ID.
         sleep(Duration::from_millis(100 * (1 + scheduler.source.member().0 % 7))).await;
     }
     attempt().await
@@ -256,7 +261,8 @@ async fn extend_claim_to(target: &Target, name: FileName) -> Result<(), Error> {
 /// A journal that is ready for its upload.
 struct ArchiveFile {
     name: FileName,
-    /// These are already encrypted if the name has their checksum.
+    /// The file's content. If the name has a checksum, these are the bytes to store, after any
+    /// encryption. Otherwise they are encrypted during the upload.
     parts: Vec<Bytes>,
     estimated_bytes: u64,
 }
@@ -295,7 +301,9 @@ impl ArchiveFile {
     }
 }
 
-/// Whether the recorded file that ends at the start of the journal is missing or truncated.
+/// Whether the file that the next archive file continues is missing or truncated.
+///
+/// That is the file in the record that ends where the journal starts.
 async fn lacks_predecessor(target: &Target, record: &StatusRecord, journal: &Journal) -> Result<bool, Error> {
     let mut predecessors = record.newest_files();
     predecessors.retain(|name| name.hash() == Some(Hash::of(journal.start())));

@@ -45,7 +45,7 @@ struct PendingBackup {
     time: Time,
     position: JournalPosition,
     keys: Option<u64>,
-    /// Whether it was taken after the open gap began.
+    /// Whether the snapshot was taken after the open gap began, so that this backup closes the gap.
     ends_gap: bool,
 }
 
@@ -56,7 +56,8 @@ impl FullBackups<'_> {
         let delay_max = (leader.scheduler.schedule.interval / 4).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         let mut backoff = Backoff::new(RETRY_DELAY_MIN, delay_max);
         let mut retry_at = Instant::now();
-        // A new leader may have another directory than its predecessor.
+        // A new leader may back up to a different directory than its predecessor, so check at once
+        // whether the target has a usable backup.
         leader.needs_backup.set();
         let mut poller = Poller::new();
         loop {
@@ -75,7 +76,8 @@ impl FullBackups<'_> {
                 warn!(%error, "scheduled backup failed; retrying");
             }
             // Back off after a gap as after a failure. If the target cannot keep up with the
-            // writes, one gap follows the other, and each would start a full backup at once.
+            // writes, one gap follows another, and each gap would otherwise start a full backup at
+            // once.
             if outcome.is_err() || has_gap || !source.journal().is_recording {
                 retry_at = Instant::now() + backoff.next_delay();
             } else {
@@ -85,7 +87,7 @@ impl FullBackups<'_> {
         }
     }
 
-    /// Whether the record lacks a backup from the current interval.
+    /// Whether the replicated status record lacks a backup from the current interval.
     fn is_due(&self) -> bool {
         let record = self.leader.record.lock();
         let interval = self.leader.scheduler.schedule.interval;
@@ -108,7 +110,8 @@ impl FullBackups<'_> {
         let record = leader.record.lock().clone();
         let since = if record.last.is_some() { leader.scheduler.newest_since(&record) } else { Time(0) };
         let listing = TargetScan { since, ..leader.scan(target) }.list_split(&[archived], Some).await?;
-        // This proves that the listing has nothing from a later leader.
+        // Confirm leadership after the listing. This proves that the listing has no file from a
+        // later leader, whose unfinished upload the next step would delete.
         leader.confirm().await?;
         self.discard_unfinished(target, &listing).await?;
 
@@ -150,7 +153,7 @@ impl FullBackups<'_> {
         Ok(())
     }
 
-    /// Returns the last backup, which is this `file`, if no new backup is needed.
+    /// Returns the last backup, `file`, if it can be reused instead of taking a new backup.
     ///
     /// That backup must be encrypted for the current public keys, be verifiable, and have no gap
     /// after it. If the store has changed since, the backup must also be from the current interval.
@@ -177,8 +180,10 @@ impl FullBackups<'_> {
         Ok(is_intact.then_some(WrittenFile { time: now, ..last }))
     }
 
-    /// Writes and verifies a new backup, and records its receipt, which proves to the retention
-    /// that this cluster has taken it.
+    /// Writes and verifies a new backup, and adds a receipt for it to the status record.
+    ///
+    /// The receipt proves that this cluster has taken the backup. Retention deletes only files that
+    /// precede such a backup.
     async fn take(&self, target: &Target, listing: &Listing) -> Result<WrittenFile, Error> {
         let leader = self.leader;
         let source = &leader.scheduler.source;
@@ -241,8 +246,10 @@ impl FullBackups<'_> {
         let guard = self.archiver.lock_uploads().await;
         self.note_stopped_journal();
         let ends_gap = leader.record.lock().has_open_gap();
-        // A new chain has new hashes, so no file of another timeline can continue it. After a loss,
-        // the chain goes on, because the operator may put the files back.
+        // Start a new chain of archive files if the journal has stopped, or if the cluster was
+        // cloned or rolled back. A new chain has new hashes, so no file of another timeline can
+        // continue it. If files were only lost, the old chain goes on, because the operator may put
+        // them back.
         let starts_chain = !source.journal().is_recording || leader.record.lock().has_diverged;
         if starts_chain {
             self.archiver.upload(&guard, target, &leader.read_journal()?).await?;
@@ -258,7 +265,8 @@ impl FullBackups<'_> {
             return Err(leader.backup_error(LeaderError::JournalStopped));
         }
         if starts_chain {
-            // No file precedes these records, and the backup has their effects.
+            // Drop the journal's changes without an upload. An archive file with them would have no
+            // predecessor, and the backup already includes them.
             leader.replicate(JournalChange::Release(journal.end())).await?;
         } else {
             self.archiver.upload(&guard, target, &copy).await?;
@@ -269,8 +277,9 @@ impl FullBackups<'_> {
 
 /// Whether the interval that contains `now` lacks a backup. Intervals count from the Unix epoch.
 ///
-/// A last backup in the near future comes from a leader whose clock is ahead. One that is more than
-/// an interval ahead proves a wrong clock, which must not stop the backups.
+/// If `last` is slightly in the future, it comes from a leader whose clock is ahead, and no backup
+/// is due. If it is more than an interval ahead, a clock is wrong. A backup is then due, because a
+/// wrong clock must not stop the backups.
 fn is_due(interval: Duration, last: Time, now: Time) -> bool {
     let interval = interval.as_secs();
     let is_later_interval = now.seconds() / interval > last.seconds() / interval;

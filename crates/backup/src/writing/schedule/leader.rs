@@ -18,7 +18,8 @@ use crate::storage::target::Target;
 use crate::writing::status::{FailedAttempt, StatusRecord, WrittenFile};
 use crate::{Checksum, Error, LeaderError, RestorePoint, TargetScan, TimelineId};
 
-/// Keeps the record small, because it is in the log and in every snapshot.
+/// Error messages are truncated to this length, because the record that holds them is in the log
+/// and in every snapshot.
 const MESSAGE_CHARS_MAX: usize = 1000;
 
 pub const BACKUP_MISSING: &str = "the last full backup, or an incremental backup after it, is missing";
@@ -27,8 +28,8 @@ pub struct Leader<'a> {
     pub scheduler: &'a Scheduler,
     pub cluster_id: ClusterId,
     term: u64,
-    /// The leader's working copy. Its `error` covers only full backups, because the archiver and
-    /// the checker have the next two fields.
+    /// The leader's working copy of the record. Its `error` covers only full backups. The archiver
+    /// and the checker report their errors in the next two fields.
     pub record: Mutex<StatusRecord>,
     pub archive_error: Mutex<Option<FailedAttempt>>,
     pub check_error: Mutex<Option<FailedAttempt>>,
@@ -81,8 +82,8 @@ impl<'a> Leader<'a> {
 
     /// Returns the newest files that this cluster has verified.
     pub fn head(&self) -> Head {
-        // Changes are released from the journal once they are archived, so the archive reaches its
-        // start.
+        // The journal queues changes until they are archived, so the archive files reach at least
+        // the start of the journal.
         let released_index = self.scheduler.source.journal().start.index;
         let record = self.record.lock();
         let index_of =
@@ -114,7 +115,8 @@ impl<'a> Leader<'a> {
         replicated.map_err(|error| self.backup_error(error))
     }
 
-    /// Returns the record with the first error of the full backups, the archive and the checks.
+    /// Returns the record to replicate. It has room for one error: that of the full backups, or
+    /// else that of the archiver, or else that of the checker.
     fn public_record(&self) -> StatusRecord {
         let mut record = self.record.lock().clone();
         record.error = record.error.or(self.archive_error.lock().clone()).or(self.check_error.lock().clone());
@@ -135,7 +137,8 @@ impl<'a> Leader<'a> {
         self.open_gap_after(newest, reason);
     }
 
-    /// Records that the newest files are lost. Only a check can tell which earlier ones are left.
+    /// Records that the newest files are lost. The gap's start stays unknown until the checker has
+    /// listed the target and seen which earlier files are left.
     pub fn report_lost_files(&self) {
         self.open_gap_after(None, BACKUP_MISSING);
     }

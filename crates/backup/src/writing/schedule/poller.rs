@@ -8,8 +8,8 @@ use tokio::time::{Interval, MissedTickBehavior, interval};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Paces one task. Each task has its own, so that a task that waits for a hung target delays no
-/// other.
+/// Paces one task. Each task has its own poller, so that a task that waits for a hung backup target
+/// delays no other task.
 ///
 /// The journal changes with every write, so notifications would cost more than polling.
 pub struct Poller(Interval);
@@ -37,7 +37,7 @@ impl Poller {
     }
 }
 
-/// Asks a task that polls it to do its work now.
+/// A flag that a task polls. Setting the flag asks the task to do its work now.
 #[derive(Default)]
 pub struct PollTrigger(AtomicBool);
 

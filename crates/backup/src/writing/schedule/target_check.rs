@@ -15,7 +15,8 @@ use crate::{Error, FileName};
 
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// Testing write access costs more on S3, so it runs only every five minutes.
+/// A write test costs more on S3 than a lookup, so it runs only in every 60th check, which is every
+/// five minutes.
 const CHECKS_PER_WRITE_TEST: u64 = 60;
 
 /// A problem is reported after this many consecutive errors. Fewer may be a short outage.

@@ -2,8 +2,8 @@
 //! [`Marker::Corrupt`] beside each corrupt file, which the next check of the target then reports.
 //! It skips manual backups, which are not part of the schedule's retention.
 //!
-//! The hash of its name assigns each file to one of [`ROUNDS`] rounds. So the reads spread over the
-//! interval, and a new leader needs only the number of the next round.
+//! Each file belongs to one of [`ROUNDS`] rounds, chosen by the hash of the file's name. So the
+//! reads spread over the interval, and a new leader needs only the number of the next round.
 
 use std::time::Duration;
 
@@ -77,7 +77,8 @@ pub async fn run(leader: &Leader<'_>) {
     }
 }
 
-/// Reads the corrupt files again and again, so that an operator only has to put good copies back.
+/// Rereads the corrupt files periodically, and removes the marker of each repaired file. So an
+/// operator only has to put good copies back.
 pub async fn watch_repairs(leader: &Leader<'_>) {
     let mut poller = Poller::new();
     loop {
@@ -102,8 +103,8 @@ async fn verify_round(leader: &Leader<'_>, round: Option<u64>) -> Result<(), Err
             let was_intact = file.condition == FileCondition::Usable;
             let is_intact = verify_file(leader, target, file).await?;
             if is_intact != was_intact {
-                // Request a check at the first change and after the round, so that a bad disk does
-                // not cause a listing for each file.
+                // Each check lists the whole target. So request one only at the first change and
+                // after the round. Otherwise a bad disk would cause a listing for each file.
                 if changes == 0 {
                     leader.scheduler.needs_check.set();
                 }
@@ -130,9 +131,10 @@ fn is_due(file: &ListedFile, round: Option<u64>) -> bool {
     }
 }
 
-/// Reads a file, and makes its marker say whether it is corrupt. Returns whether it is intact.
+/// Reads a file, and adds or removes its `.corrupt` marker. Returns whether the file is intact.
 pub async fn verify_file(leader: &Leader<'_>, target: &Target, file: ListedFile) -> Result<bool, Error> {
-    // Members have no private keys. The checksum covers the encrypted bytes, so it needs none.
+    // Members have no private keys. The checksum covers the encrypted bytes, so verifying it needs
+    // no key.
     let no_decryption_keys = Identities::default();
     let mut damage = verify::find_damage(target, file, &no_decryption_keys).await?;
     if damage != file.damage() {
