@@ -47,7 +47,9 @@ pub fn normalize(typed: impl Iterator<Item = OsString>) -> Vec<OsString> {
     args
 }
 
-/// Makes an error about an unknown flag name it as it was typed, if that had a single dash.
+/// Makes an error show an unknown flag with a single dash if the user has typed it that way.
+///
+/// `normalize` has added a second dash, which clap would otherwise print.
 pub fn restore_single_dash(mut error: clap::Error, typed: &[OsString]) -> clap::Error {
     let Some(ContextValue::String(flag)) = error.get(ContextKind::InvalidArg) else { return error };
     let Some(name) = flag.strip_prefix("--") else { return error };

@@ -36,7 +36,8 @@ pub trait ClientCommand: Args {
         OutputFormat::Plain
     }
 
-    /// Tells the command that the user has set `--timeout`, so that it gives up no earlier.
+    /// Tells the command that the user has set `--timeout`. A command with a shorter timeout of its
+    /// own then uses the user's instead.
     fn honor_timeout(&mut self) {}
 
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()>;
@@ -52,8 +53,8 @@ fn long_help<R: Args>() -> String {
 
 // A `ClientCommand` together with the flags that say where to send it.
 //
-// `RemoteCommand` and `ConnectionArgs` have no doc comments, because clap would print them instead
-// of the command's.
+// `RemoteCommand` and `ConnectionArgs` have no doc comments, because clap would print those
+// comments instead of the command's own help.
 #[derive(Debug, Args)]
 #[command(after_long_help = long_help::<R>())]
 pub struct RemoteCommand<R: ClientCommand> {
@@ -183,12 +184,12 @@ pub fn block_on<T>(requests: impl Future<Output = Result<T>>) -> Result<T> {
     outcome
 }
 
-/// Parses a member ID. Users also try the member's name.
+/// Parses a member ID. Users often try the member's name, so the error says where to find the ID.
 pub fn member_id(text: &str) -> Result<MemberId, &'static str> {
     text.parse().map_err(|_| "use the number in the ID column of `raftkv member list`")
 }
 
-/// Parses a lease ID. etcdctl prints them in hexadecimal.
+/// Parses a decimal lease ID, or a hexadecimal one after `0x`, because etcdctl prints hexadecimal.
 pub fn lease_id(text: &str) -> Result<u64, String> {
     let parsed = match text.strip_prefix("0x") {
         Some(hex) => u64::from_str_radix(hex, 16),

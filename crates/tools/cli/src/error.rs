@@ -68,7 +68,7 @@ impl CommandError {
         Error::NotFound(format!("the key {key:?} does not exist").into()).into()
     }
 
-    /// Adds a hint to an error about a moment before the history.
+    /// Suggests `--from` if the error says that the wanted revision or time is compacted.
     pub fn suggest_backups(error: impl Into<Self>) -> Self {
         let error = error.into();
         let CommandError::Client(Error::Compacted(why)) = error else { return error };
@@ -126,7 +126,8 @@ fn hint(error: &Error) -> &'static str {
     }
 }
 
-/// Flushes stdout after a write. A failure has the exit code 1, and not the 4 of a client command.
+/// Flushes stdout after a write. A failure gives the exit code 1. Client commands use `Printer`
+/// instead, where a failure gives the exit code 4 (outcome unknown).
 pub fn printed(written: io::Result<()>) -> Result<()> {
     let flushed = written.and_then(|()| io::stdout().flush());
     ignore_closed_pipe(flushed).map_err(CommandError::failed)

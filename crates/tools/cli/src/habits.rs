@@ -1,7 +1,8 @@
 //! Gives a tip for a command line that would work with another tool, usually etcdctl.
 //!
-//! clap guesses by spelling, so it offers `--key`, the TLS key, for `--keys-only`. The habits are not
-//! aliases, because etcdctl's output and exit codes differ from ours.
+//! clap guesses by spelling, so it offers `--key`, the TLS key, for `--keys-only`. etcdctl's
+//! commands and flags get tips instead of aliases, because etcdctl's output and exit codes differ
+//! from ours.
 
 use std::ffi::OsString;
 
@@ -10,7 +11,8 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 /// Stands for an argument that is neither a flag nor expected.
 const EXTRA: &str = "<EXTRA>";
 
-/// The commands, the words, and the tip for any of these words after any of these commands.
+/// Each entry has commands, words and a tip. The tip applies if any of the words follows any of the
+/// commands.
 ///
 /// An empty list matches everything. A word such as `<VALUE>` is an argument that is missing or
 /// invalid.
@@ -90,7 +92,7 @@ pub fn add_tips(mut error: clap::Error, args: &[OsString]) -> clap::Error {
     }
     error.insert(ContextKind::Suggested, ContextValue::StyledStrs(tips));
     error.remove(ContextKind::SuggestedSubcommand);
-    // The usage line would show the similar flag.
+    // Remove the usage line, too, because it would show the flag that clap has guessed.
     if error.remove(ContextKind::SuggestedArg).is_some() {
         error.remove(ContextKind::Usage);
     }

@@ -52,8 +52,10 @@ pub fn group_commands(program: Command) -> Command {
     program.help_template(sections.join("\n"))
 }
 
-/// Joins the lines of each paragraph after the flags, in all commands. clap wraps every line to the
-/// terminal, so it would otherwise wrap them twice.
+/// Unwraps the paragraphs of the help text that follows the flags, in all commands.
+///
+/// The text is wrapped in the source, and clap wraps each line again to fit the terminal. That
+/// would leave ragged lines.
 pub fn join_lines(mut command: Command) -> Command {
     if let Some(text) = command.get_after_help().map(ToString::to_string) {
         command = command.after_help(join_paragraphs(&text));
@@ -64,7 +66,8 @@ pub fn join_lines(mut command: Command) -> Command {
     command.mut_subcommands(join_lines)
 }
 
-/// Indented lines are examples or lists, and stay apart unless one has been wrapped in the source.
+/// Joins the lines of each paragraph. Indented lines are examples or lists, so they stay separate,
+/// unless a line is so long that it must have been wrapped in the source.
 fn join_paragraphs(text: &str) -> String {
     const WRAPPED_CHARS_MIN: usize = 100;
     let indent = |line: &str| line.len() - line.trim_start().len();

@@ -11,7 +11,7 @@ use crate::printer::escape_line;
 pub const PREFIX_HINT: &str = "; to select the keys that start with it, add --prefix";
 const WILDCARD_HINT: &str = "; * is not a wildcard, so omit it and add --prefix";
 
-/// How long a request may take that only decides about a warning.
+/// The timeout for a request that only decides whether to print a warning.
 const WARNING_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
@@ -126,7 +126,8 @@ pub fn no_key(key: &str, is_prefix: bool) -> CommandError {
     Error::NotFound(format!("{}{}", CommandError::no_key(key), hint(key.as_bytes(), is_prefix)).into()).into()
 }
 
-/// Whether keys of the cluster start with `name`. This only selects a hint, so a failure means no.
+/// Whether any key in the cluster starts with `name`. The result only selects a hint, so a failed
+/// request counts as `false`.
 pub async fn is_prefix(client: &Client, name: &[u8]) -> bool {
     client.count(&Range::Prefix(name.to_vec())).await.is_ok_and(|count| count > 0)
 }

@@ -1,4 +1,4 @@
-//! What the program `raftkv-bench` uses of the command line.
+//! The parts of this crate that the load generator, `raftkv-bench`, uses: its flags and errors.
 
 use std::ffi::OsString;
 use std::process::ExitCode;

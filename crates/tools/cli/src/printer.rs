@@ -1,7 +1,8 @@
 //! Prints the results of the client commands to stdout.
 //!
-//! A closed pipe does not fail a result or a row, so the command finishes its work and exits with
-//! its own code. It does fail a stream of keys, events or bytes.
+//! Printing a result or a row ignores a closed pipe, so the command finishes its work and exits
+//! with its own code. Printing a stream of keys, events or bytes fails on a closed pipe, which
+//! stops the stream.
 
 use std::io::{self, IsTerminal, Write};
 
@@ -36,7 +37,8 @@ pub struct Printer {
     output: OutputFormat,
     is_terminal: bool,
     out: Box<dyn Write>,
-    /// The rows since the last flush. Column widths depend on all of them.
+    /// The rows since the last flush. They are buffered, because the column widths depend on all
+    /// rows.
     table: Option<Table>,
     /// The width at which a table wraps its cells, if any.
     table_width: Option<u16>,

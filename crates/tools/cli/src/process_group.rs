@@ -17,7 +17,8 @@ use crate::error::warn;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Reads the ID of a process group, and kills it when stdin ends.
+/// A shell script that reads the ID of a process group, and kills the group when stdin ends. This
+/// process holds the other end of stdin, so the group dies even if this process gets SIGKILL.
 const WATCHDOG: &str = "read group && { read _; kill -s KILL -- \"-$group\"; }";
 
 /// A command with its descendants. They are killed when this is dropped, or when this process dies.
@@ -83,8 +84,10 @@ impl ProcessGroup {
     }
 }
 
-/// Makes the child write its ID to `pipe`. If this process did that after the spawn, it could be
-/// killed in between, and the command would run unwatched.
+/// Makes the child write its process ID to the watchdog's `pipe` before it executes the command.
+///
+/// If the parent wrote the ID after the spawn, the parent could be killed in between, and the
+/// command would run without a watchdog.
 #[expect(unsafe_code, reason = "std has no safe hook between fork and exec")]
 fn report_id_before_exec(command: &mut Command, mut pipe: PipeWriter) {
     // SAFETY: The closure only calls getpid and write, and neither allocates nor locks.

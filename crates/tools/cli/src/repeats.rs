@@ -49,7 +49,7 @@ pub fn is_given(args: &[OsString], name: &str) -> bool {
     !occurrences(args, name).is_empty()
 }
 
-/// Returns the flags of a command and its subcommands of which clap keeps one value, by name.
+/// Returns the flags for which clap keeps only one value, by name, including those of subcommands.
 fn single_valued_flags(command: &Command) -> BTreeMap<&str, &Arg> {
     let own = command.get_arguments().filter(|flag| matches!(flag.get_action(), ArgAction::Set));
     let named = own.filter_map(|flag| Some((flag.get_long()?, flag)));

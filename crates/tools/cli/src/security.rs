@@ -58,12 +58,14 @@ pub struct Security {
     ignore_token: bool,
 }
 
-/// Makes the credentials on the command line override those of other kinds in the environment.
+/// Makes credentials on the command line override any other kind of credentials in the environment.
 ///
 /// The server prefers a password or a token to a certificate, and the client prefers a certificate
-/// to the secret. So only the variables that rank above the flag are removed. The others may still
-/// be needed for the TLS handshake. `args` are normalized. Returns a warning if that ignores an
-/// identity.
+/// to the secret. So this function removes the variables that would take precedence over the flag.
+/// It keeps the other variables, which the TLS handshake may still need.
+///
+/// `args` are normalized, so `args[1]` is the command. Returns a warning if an ignored variable was
+/// set.
 pub fn prefer_flags(command: &Command, args: &mut Vec<OsString>, variables: &mut Variables) -> Option<String> {
     let has_any = |names: &[&str]| names.iter().any(|name| is_given(args, name));
     let is_client = command.get_arguments().any(|flag| flag.get_id() == "ignore_token");
@@ -139,7 +141,7 @@ impl Security {
     }
 }
 
-/// Returns the error for `flag` without `other`. clap's `requires` cannot check that, because it
+/// Returns the error for `flag` without `other`. clap's `requires` cannot do this check, because it
 /// would miss a flag that follows a subcommand.
 fn needs(flag: &str, other: &str) -> CommandError {
     CommandError::Usage(format!("--{flag} needs --{other}"))

@@ -48,7 +48,7 @@ pub fn suggest_endpoints(mut error: clap::Error, definition: &Command, args: &[O
         tips.push("a client connects to a member's --port, not to its peer URL in --cluster".into());
     }
     error.insert(ContextKind::Suggested, ContextValue::StyledStrs(tips));
-    // The usage line would show the similar flag, or the server's command.
+    // Remove the usage line, too. It would show the flag that clap has guessed, or `serve`.
     error.remove(ContextKind::SuggestedArg);
     error.remove(ContextKind::Usage);
     error

@@ -111,7 +111,8 @@ impl Backup {
             download(client, Some(directory), recipients).await?
         };
 
-        // The fsync may take seconds, so it must not come between the check and the rename.
+        // Sync before checking the existing file. The fsync may take seconds, in which another
+        // process could replace the checked file before the rename.
         file.sync().map_err(failed)?;
         let url = shown.display().to_string();
         if !self.force
@@ -165,7 +166,7 @@ async fn warn_of_plaintext(target: &Target, recipients: &Recipients) {
     match has_encrypted_backups(target).await {
         Ok(false) => {}
         Ok(true) => warn(format_args!("{url} has encrypted backups, but this one is plaintext; add --recipients")),
-        // Writing one file needs no permission to list the others.
+        // Only warn, because the user may be allowed to write a file but not to list the others.
         Err(error) => warn(format_args!(
             "this backup is plaintext; cannot check whether the others in {url} are encrypted: {error}"
         )),
@@ -183,7 +184,7 @@ async fn has_encrypted_backups(target: &Target) -> Result<bool> {
     Ok(false)
 }
 
-/// Uploads a file as a new object, and deletes that if it reads back wrong.
+/// Uploads a file as a new object, and deletes the object if reading it back gives other bytes.
 async fn put(bucket: &Bucket, key: &str, file: &PartialFile) -> Result<()> {
     let content =
         file.reopen().map_err(|error| CommandError::File(format!("cannot read {}: {error}", file.path().display())))?;
@@ -264,8 +265,8 @@ fn reason_to_keep(file: &Path, new: &BackupHeader) -> Option<String> {
         Err(restore::Error::Wal(WalError::Corrupt { .. })) if !starts_like_backup(file) => {
             Some("is not a backup, or is encrypted".to_owned())
         }
-        // The new backup supersedes one of this cluster that is not newer. Nothing can be restored
-        // from a backup without a valid header.
+        // The file may be replaced. Either it is a backup of this cluster that the new backup
+        // supersedes, or its header is corrupt, so that nothing can be restored from it.
         Ok(_) | Err(restore::Error::Wal(WalError::Corrupt { .. })) => None,
         Err(error) => Some(format!("cannot be checked ({error})")),
     }

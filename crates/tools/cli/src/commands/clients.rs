@@ -48,7 +48,8 @@ impl ClientCommand for Clients {
     }
 
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
-        // A frozen member delays both its endpoint and its advertised URL.
+        // A frozen member may time out twice, at its endpoint and at its advertised URL, so each
+        // attempt gets only a third of the timeout.
         let impatient = client.clone().timeout(client.current_timeout() / 3);
         let began = Instant::now();
         // The endpoints come first. They may work where the advertised URLs do not, as in a tunnel.
@@ -60,7 +61,9 @@ impl ClientCommand for Clients {
             match outcome {
                 Ok((list, verdict)) => {
                     lists.insert(list.member, list);
-                    // The verdict only shortens the wait for a frozen member, so it is optional.
+                    // The verdict, which is the member's report on the cluster's health, names the
+                    // members that do not respond. It only shortens the wait for them, so it is
+                    // optional.
                     let members = verdict.map(|verdict| verdict.members).unwrap_or_default();
                     silent.extend(members.iter().filter(|member| member.role.is_none()).map(|member| member.id));
                     responsive = client.for_member(endpoint)?;

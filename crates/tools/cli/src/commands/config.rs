@@ -56,7 +56,8 @@ impl ShowConfig {
         }
     }
 
-    /// Formats a setting. Defaults are commented out, so that a saved file keeps following them.
+    /// Formats a setting. Defaults are commented out, so that saving the output as a configuration
+    /// file does not pin them.
     fn line(&self, RawSetting { name, value, is_boolean, source }: &RawSetting) -> String {
         let Some(value) = value.clone().or_else(|| self.derived(name)) else {
             return format!("{:COMMENT_COLUMN$} # not set", format!("# {name}"));
@@ -80,7 +81,7 @@ impl ShowConfig {
     }
 }
 
-/// Quotes a value, unless TOML has it as a boolean or as an integer.
+/// Quotes a value, unless it can be written as a TOML boolean or integer.
 fn to_toml(value: String, may_be_boolean: bool) -> String {
     let is_boolean = may_be_boolean && value.parse::<bool>().is_ok();
     let is_integer = value.parse::<i64>().is_ok_and(|integer| integer.to_string() == value);

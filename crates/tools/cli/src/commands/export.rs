@@ -60,7 +60,8 @@ impl ClientCommand for Export {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let ranges = self.keys.ranges()?;
         match self.format {
-            // The default means that none of the flags for etcd is set.
+            // `self.etcd` has its default value only if none of the flags for `--format etcd` is
+            // set.
             ExportFormat::Json if self.etcd == EtcdExport::default() => self.print_keys(client, ranges, out).await,
             ExportFormat::Json => {
                 Err(CommandError::usage("--file, --keep-revision and the password flags need --format etcd"))
@@ -93,7 +94,7 @@ impl Export {
             Ok(())
         };
 
-        // The last line names the ranges of which the export has all keys.
+        // The last line of the export names the ranges that the export covers completely.
         let complete = if self.source.from.is_some() {
             let source = self.source.read(client, at, &ranges).await?.reject_incomplete()?;
             print(source.entries)?;

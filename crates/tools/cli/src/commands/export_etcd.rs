@@ -135,7 +135,9 @@ impl EtcdExport {
     }
 }
 
-/// Fails if a member has locked this directory. etcd would reuse the revisions of its later writes.
+/// Fails if a running member has locked this directory.
+///
+/// The snapshot would lack the member's later writes, and etcd would reuse their revisions.
 fn check_stopped(path: &Path) -> Result<()> {
     if raftkv_log::offline::is_in_use(&find_store(path).map_err(CommandError::File)?) {
         return Err(CommandError::File(format!(

@@ -13,7 +13,8 @@ use crate::endpoints::reason;
 use crate::error::warn;
 use crate::etcd::container::EtcdProcess;
 
-/// A running member responds within 1 s, even if it is not ready.
+/// The timeout without `--timeout`. It is short, because a running member responds within 1 s, even
+/// if it is not ready.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(3);
 
 /// Check that each endpoint is ready to serve requests

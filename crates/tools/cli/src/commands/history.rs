@@ -126,7 +126,7 @@ async fn print_history(
     Ok(())
 }
 
-/// Returns an archived change as a cluster would report it.
+/// Converts a change from the backups into the form in which a cluster reports its history.
 fn convert(change: &PastChange) -> Change {
     let PastChange { revision, origin, key, before, after } = change;
     let version = |stored| {
@@ -152,7 +152,7 @@ fn print(out: &mut Printer, change: &Change) -> Result<()> {
     let mut plain = format!("{revision}\t{time}\t{user}\t{kind}\t{}", escape_line(key));
     if let Some(after) = after {
         set_bytes(&mut json, "value", &after.value);
-        // A value must not be able to forge the next line.
+        // Escape the value, so that a newline in it cannot forge another line of the history.
         plain += &format!("\t{}", escape_line(&after.value));
     }
     if let Some(prev) = prev {

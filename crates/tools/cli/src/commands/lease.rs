@@ -74,8 +74,9 @@ impl ClientCommand for CommandGroup<LeaseCommand> {
 
 /// Renews a lease until the cluster reports its end or rejects this client, and returns that error.
 ///
-/// A lease can outlast any outage, because its countdown pauses without a leader. But if no
-/// endpoint has ever responded, the endpoints are probably wrong.
+/// A lease can outlast any outage, because its countdown pauses without a leader. So this function
+/// keeps retrying, unless no endpoint has ever responded. In that case, the endpoints are probably
+/// wrong.
 async fn renew_until_ended(client: &Client, id: u64) -> Error {
     loop {
         // Each `keep_alive` begins with an ordinary request, which warns of the outage.

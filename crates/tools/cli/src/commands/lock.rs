@@ -1,7 +1,8 @@
 //! `raftkv lock`.
 //!
-//! It grants a lease and keeps it alive, waits for the lock, runs the command, and revokes the
-//! lease. If the lease or the lock's key is lost meanwhile, it kills the command.
+//! `raftkv lock` grants a lease and keeps it alive, waits for the lock, runs the user's command,
+//! and revokes the lease. If the lease or the lock's key is lost meanwhile, the user's command is
+//! killed.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, IsTerminal};
@@ -47,11 +48,12 @@ const TTL_MIN: Duration = Duration::from_secs(1);
 /// The timeout of one lock request, split evenly among the endpoints. A member waits for half of
 /// its share: with three endpoints, for 5 s out of 10 s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// The first request returns early, so that the user learns about the wait.
+/// How long the first request waits for the lock. It is short, so that the user soon sees who holds
+/// the lock.
 const FIRST_POLL_TIME: Duration = Duration::from_secs(1);
 /// How long the last request may run past `--wait`.
 const WAIT_MARGIN: Duration = Duration::from_secs(3);
-/// How long a message may wait for the description of the holder.
+/// The timeout for looking up the lock's holder, which only serves to name it in a message.
 const HOLDER_TIMEOUT: Duration = Duration::from_secs(2);
 const HOLDER_CHARS_MAX: usize = 200;
 /// The longest wait for processes that the command has left behind.
@@ -85,7 +87,8 @@ impl ClientCommand for Lock {
         // Start renewing at once: the grant may have spent most of the TTL waiting for an election.
         let mut lost = pin!(client.keep_alive(lease).await.map_err(not_run)?);
         let mut signals = forwarded_signals().map_err(CommandError::Runtime)?;
-        // Ctrl-Z would stop the renewals, but not the command.
+        // Ignore Ctrl-Z. It would stop this process and its lease renewals, but the command would
+        // keep running in its own process group.
         let _ignored = signal(SignalKind::from_raw(Signal::TSTP.as_raw())).map_err(CommandError::Runtime)?;
 
         let wait_max = self.wait.map_or(Duration::MAX, |wait| wait + WAIT_MARGIN);
@@ -134,7 +137,8 @@ impl Lock {
         let client = client.clone().timeout(REQUEST_TIMEOUT);
         let began = Instant::now();
         let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-        // The arguments may contain secrets, which would stay in the history and in backups.
+        // The description omits the command's arguments. They may contain secrets, which would stay
+        // in the history and in backups.
         let description = format!("{} on {host}, pid {}", self.command[0].display(), std::process::id());
         let mut has_waited = false;
         loop {
@@ -170,8 +174,10 @@ impl Lock {
         }
     }
 
-    /// Describes the holder for a message. Any other key under the name can block the lock, too,
-    /// but its value is an application's data, which must not end up in a log.
+    /// Describes the lock's holder for a message.
+    ///
+    /// An ordinary key under `NAME/` blocks the lock, too. The description then has only that key,
+    /// because its value is an application's data, which must not end up in a log.
     async fn holder(&self, client: &Client) -> String {
         let holder = client.clone().timeout(HOLDER_TIMEOUT).on_retry(|_| {}).lock_holder(&self.name).await;
         let is_client =
@@ -209,7 +215,7 @@ impl Lock {
         let mut lost = pin!(lost);
         let mut exited = pin!(group.wait());
         // If renewals fail, `lost` completes with a quarter of the TTL left. The command gets half
-        // of that to exit, so it is killed before the lease expires.
+        // of that time to exit, so it is killed before the lease expires.
         let grace = self.ttl / 8;
         let code = loop {
             tokio::select! {
@@ -239,8 +245,10 @@ impl Lock {
     }
 }
 
-/// Replaces an unknown outcome before the command has started. The user needs the outcome of the
-/// command, and a lease that may be left behind expires together with its key.
+/// Turns an unknown outcome into "not applied", for a request before the command has started.
+///
+/// The user needs to know whether the command ran, and it did not. If the request has left a lease
+/// behind, the lease expires together with its key.
 fn not_run(error: Error) -> Error {
     let Error::Unknown(why) = error else { return error };
     Error::NotApplied(format!("the command did not run; check `raftkv status`. The lock request failed: {why}").into())
@@ -248,8 +256,9 @@ fn not_run(error: Error) -> Error {
 
 /// Listens for the signals that this process passes on to the command.
 pub fn forwarded_signals() -> io::Result<Signals> {
-    // Under nohup, the command must inherit the ignored SIGHUP, and a handler would reset that. A
-    // shell that survives its own SIGHUP shows that the signal is ignored.
+    // Under nohup, SIGHUP is ignored, and the command must inherit that. Installing a handler would
+    // undo it. To find out whether SIGHUP is ignored, start a shell that sends the signal to
+    // itself, and see whether the shell survives.
     let shell = Command::new("sh").args(["-c", "kill -s HUP $$"]).status();
     let ignores_hangup = shell.is_ok_and(|status| status.success());
     let mut signals = Signals::listen()?;
@@ -271,8 +280,10 @@ async fn until_deleted(client: &Client, key: &[u8], period: Duration) -> Error {
     }
 }
 
-/// Returns an error if the key of a lock is known to be deleted, which releases the lock and leaves
-/// the lease. The renewals notice if the cluster is unavailable.
+/// Returns an error if the key of a lock is known to be deleted.
+///
+/// Deleting the key releases the lock but keeps the lease, so the renewals would not notice. A
+/// failed read is ignored, because the renewals do notice an unavailable cluster.
 async fn deletion(client: &Client, key: &[u8]) -> Option<Error> {
     let found = client.clone().on_retry(|_| {}).get(key).await;
     match found {

@@ -96,7 +96,8 @@ impl ClientCommand for CommandGroup<MemberCommand> {
 
 /// Asks the operator if the cluster would tolerate fewer failures without member `id`.
 async fn confirm_removal(id: MemberId, confirmation: &Confirmation, client: &Client) -> Result<()> {
-    // Without a quorum, this fails as the removal would.
+    // This read needs a quorum, as the removal does. So the command fails before it asks for
+    // confirmation.
     client.members().await?;
     let mut members = client.verdict().await?.members;
     let before = tolerated_failures(&members);
@@ -110,8 +111,8 @@ async fn confirm_removal(id: MemberId, confirmation: &Confirmation, client: &Cli
     confirmation.ask("the removal")
 }
 
-/// Returns a client URL that a new member at `peer_url` can reach. It has the scheme of the
-/// endpoints.
+/// Returns a client URL that a new member at `peer_url` can reach, for its `--join`. The URL has
+/// the same scheme as the endpoints.
 async fn join_url(peer_url: &str, client: &Client) -> String {
     let is_loopback = |url: &str| PeerUrl::parse(url).is_ok_and(|url| url.is_loopback());
     // A member on loopback shares the cluster's machine, so it gets the first endpoint.
@@ -124,7 +125,7 @@ async fn join_url(peer_url: &str, client: &Client) -> String {
 
 async fn list(client: &Client, out: &mut Printer) -> Result<()> {
     let members = match client.members().await {
-        // An operator needs the list most when quorum is lost.
+        // Fall back to a stale read, because an operator needs the list most when quorum is lost.
         Err(Error::NotApplied(why)) => {
             warn(format_args!("the cluster is unavailable, so this list may be stale: {why}"));
             client.members_stale().await?

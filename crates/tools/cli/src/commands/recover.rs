@@ -76,8 +76,8 @@ struct PeerSecurity {
 impl PeerSecurity {
     /// Returns the TLS settings for asking the former peers whether they have a quorum.
     ///
-    /// They accept plain connections and any host name, because a corrupt log may lack members.
-    /// That is safe: a false report can only block the recovery.
+    /// The settings accept plain connections and any host name, because a corrupt log may lack
+    /// members. That is safe: a false report can only block the recovery.
     fn load(self) -> Result<Tls, raftkv_tls::Error> {
         let peer = match (self.peer_tls_cert, self.peer_tls_key, self.peer_tls_ca) {
             (Some(certificate), Some(key), Some(ca)) => Some(PeerFiles { own: KeyFiles { certificate, key }, ca }),
@@ -140,7 +140,8 @@ fn explain(survivor: &Survivor) -> io::Result<()> {
     )
 }
 
-/// Omits the schemes, because the log does not say whether the members use TLS.
+/// Describes a member by its ID and its peer addresses. Omits the URL schemes, because the log does
+/// not say whether the members use TLS.
 fn describe(member: &raftkv_log::Member) -> String {
     let urls: Vec<String> = member.urls.iter().map(raftkv_log::PeerUrl::authority).collect();
     format!("member {} at {}", member.id, urls.join(" and "))

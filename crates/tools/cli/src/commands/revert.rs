@@ -57,7 +57,7 @@ impl ClientCommand for Revert {
         let source = self.source.read(client, self.to.as_ref(), &ranges).await?;
         self.completeness.check(&source)?;
 
-        // A range without keys on either side is probably a typo.
+        // A range that has no keys in the source or in the cluster is probably a typo.
         let mut empty = Vec::new();
         for range in &ranges {
             let is_in_source = source.entries.iter().any(|entry| range.contains(&entry.key));

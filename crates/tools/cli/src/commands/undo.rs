@@ -47,7 +47,8 @@ impl ClientCommand for Undo {
         let newest = page.map_err(|error| keys::suggest_narrowing(error, self.prefix.as_deref()))?.revision;
         let revision = match &self.source.from {
             Some(url) => Revision::from_backups(client, &self.source.access, url, range, self.revision).await?,
-            // The server would name the revision before this one, at which the read starts.
+            // Check this in the client. The history is read from the previous revision on, so the
+            // server's error would name that revision instead of the user's.
             None if self.revision > newest => {
                 let why = format!(
                     "revision {} is in the future; the newest is {newest}, see `raftkv history`",

@@ -40,7 +40,8 @@ impl Unmark {
         let store = find_store(&self.data_dir).map_err(CommandError::Failed)?;
         let data_dir = self.data_dir.display();
         let marked = match offline::marked(&store).map_err(CommandError::failed)? {
-            // An interrupted operation, such as a restore, must be finished instead.
+            // This mark comes from an interrupted operation, such as a restore. The operator must
+            // finish the operation instead of clearing the mark.
             Some(marked) if matches!(marked.mark.remedy(), Remedy::Finish(_)) => {
                 return Err(CommandError::failed(marked));
             }

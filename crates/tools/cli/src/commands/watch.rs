@@ -69,7 +69,8 @@ impl ClientCommand for Watch {
             signal = signals.next() => signal,
             outcome = self.follow(client, out, &mut running) => return outcome,
         };
-        // A supervisor may start the next watch at once, whose command must not overlap with this one.
+        // Wait for the running command to exit. A supervisor may start the next watch at once, and
+        // the commands of the two watches must not overlap.
         if let Some(group) = running {
             group.signal(Signal::from_named_raw(signal).unwrap_or(Signal::TERM));
             group.wait_empty(STOP_GRACE).await;
@@ -78,10 +79,12 @@ impl ClientCommand for Watch {
     }
 }
 
-/// Ends this process by a signal that it has handled. systemd counts that as a clean stop, and an
-/// exit code as a failure. Returns only on a system without a shell.
+/// Terminates this process with a signal that it has caught.
+///
+/// systemd counts death by the signal as a clean stop, but a nonzero exit code as a failure.
+/// Returns only on a system without a shell.
 fn die_by(signal: i32) -> CommandError {
-    // tokio never removes a handler, but exec does.
+    // tokio never removes a signal handler, but exec does. So become a shell, which kills itself.
     let _no_shell = Command::new("sh").args(["-c", &format!("kill -{signal} $$")]).exec();
     CommandError::Reported(128 + signal as u8)
 }
@@ -91,8 +94,8 @@ impl Watch {
     async fn follow(self, client: &Client, out: &mut Printer, running: &mut Option<ProcessGroup>) -> Result<()> {
         let range = self.key.range();
         let mut watch = if self.initial {
-            // A watch retries without end. A script that needs the current keys must instead get an
-            // error after --timeout, as from any other read.
+            // Start with an ordinary read, because a watch retries forever. If the cluster is
+            // unavailable, a script that needs the current keys must get an error after --timeout.
             client.list(&range, true, None, 1, None).await?;
             client.watch_initial(range.clone()).await?
         } else {
@@ -126,7 +129,7 @@ async fn run(program: &OsStr, arguments: &[OsString], event: &Event, running: &m
     command.args(arguments).stdin(Stdio::piped());
     let program = program.display();
     let failed = |error: io::Error| CommandError::Usage(format!("cannot run {program}: {error}"));
-    // A variable cannot hold a zero byte.
+    // An environment variable cannot hold a zero byte, so write `\0` instead.
     let pieces = Vec::from_iter(event.key.split(|byte| *byte == 0));
     let key = pieces.join(&b"\\0"[..]);
     command.env("RAFTKV_EVENT", event.kind());
@@ -135,10 +138,10 @@ async fn run(program: &OsStr, arguments: &[OsString], event: &Event, running: &m
     let (group, mut child) = ProcessGroup::spawn(command).map_err(failed)?;
     let mut stdin = child.stdin.take().expect("stdin is piped");
     let value = event.put.as_ref().map(|put| put.value.clone()).unwrap_or_default();
-    // The command need not read the value.
+    // The command need not read the value, so a failed write is ignored.
     let written = spawn_blocking(move || stdin.write_all(&value));
     let (_, code) = tokio::join!(written, running.insert(group).wait());
-    // The command may have started a service in the background.
+    // Let the remaining processes live, because the command may have started a background service.
     if let Some(group) = running.take() {
         group.release();
     }

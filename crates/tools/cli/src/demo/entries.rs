@@ -27,7 +27,7 @@ pub struct Entry {
 #[derive(Default, Serialize)]
 struct EntryItem {
     text: String,
-    /// Follows the text. It is separate, so that the console can hide it.
+    /// The value, which is shown after the text. It is separate, so that the console can hide it.
     value: Option<String>,
     /// Explains an entry that the user has not written.
     note: Option<String>,

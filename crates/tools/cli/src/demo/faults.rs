@@ -1,4 +1,4 @@
-//! What is wrong with the demo's cluster, and how the user can undo it.
+//! The faults that the user has injected into the demo's cluster, and the commands that undo them.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use super::IDS;
 
 #[derive(Clone, Default)]
 pub struct InjectedFaults {
-    /// They block only the peer connections. Clients still reach each member.
+    /// Partitions block only the peer connections. Clients still reach each member.
     pub partitions: Partitions,
     /// The members that are not running.
     pub processes: BTreeMap<u64, ProcessFault>,
@@ -46,7 +46,8 @@ impl InjectedFaults {
     }
 
     /// Returns whether the user has cut this member off from all others. After `partition 1` and
-    /// `partition 2`, member 3 is alone, too, but nothing is wrong with it.
+    /// `partition 2`, member 3 is alone, too, but it does not count as cut off, because the user
+    /// has not named it.
     pub fn is_cut_off(&self, id: u64) -> bool {
         self.partitions.isolated.contains(&id) || self.separated_from(id).len() == IDS.len() - 1
     }

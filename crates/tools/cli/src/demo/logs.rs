@@ -1,6 +1,7 @@
 //! Reads the members' entries and votes from their data directories, for the console.
 //!
-//! The server has no endpoint for them, because a log holds the keys and values of all users.
+//! The server has no endpoint for log entries, because a log holds the keys and values of all
+//! users.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -18,7 +18,8 @@ use tokio_util::task::AbortOnDropHandle;
 use super::IDS;
 use super::faults::InjectedFaults;
 
-/// The ID for a request that does not name its sender, such as a discovery. It never has a fault.
+/// The sender ID for a request that does not name its sender, such as a discovery request. No
+/// member has this ID, so no fault is injected for it.
 const ANONYMOUS: u64 = 0;
 
 /// How long a member may take to accept a connection, or to report its status.
@@ -95,8 +96,8 @@ impl Network {
         IDS.into_iter().filter(|id| self.faults().process(*id) == ProcessState::Running)
     }
 
-    /// Returns the position of each running member. It asks on the client port, which no partition
-    /// affects.
+    /// Returns the role, the term and the log position of each running member. It asks on the
+    /// client port, which no partition affects.
     pub async fn positions(&self) -> BTreeMap<u64, Position> {
         let requests = self.running().map(|id| async move {
             let client = Client::new(&self.url(id)).ok()?.timeout(TIMEOUT);
@@ -122,7 +123,7 @@ impl Network {
         let outbound = timeout(TIMEOUT, TcpStream::connect(self.addresses(to).peer)).await??;
         outbound.set_nodelay(true)?;
         let (mut responses, mut server) = outbound.into_split();
-        // When one side closes, close the other, too. A frozen member would never do so itself.
+        // When one side closes, close the other, too. A frozen member would never close its side.
         tokio::select! {
             biased;
             () = self.until(is_blocked) => {}

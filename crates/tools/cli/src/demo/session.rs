@@ -19,7 +19,7 @@ use super::network::Network;
 use super::terminal::{PROMPT, Terminal};
 use crate::printer::escape;
 
-/// How long a request may keep a person from typing. It then continues in the background.
+/// How long a request may block the prompt. The request then continues in the background.
 const FOREGROUND_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// A request is rejected while this many wait in the background.
@@ -48,7 +48,8 @@ impl DemoSession {
     /// Runs commands until the user quits. `exits` signals that a child process has changed its state.
     pub async fn run(mut self, mut exits: Signal) -> io::Result<()> {
         while let Some(line) = self.next_line(&mut exits).await? {
-            // A line that is copied from the lab begins with the prompt.
+            // The lab (`docs/lab.md`) runs the same commands on a simulated cluster. A line that is
+            // copied from one of its scripts begins with the prompt.
             let line = line.trim_start().trim_start_matches(PROMPT);
             let commands = Vec::from_iter(split_line(line));
             for (position, command) in commands.iter().enumerate() {
@@ -150,7 +151,7 @@ impl DemoSession {
     }
 }
 
-/// Sends a request to one member, and returns the response in the words of the lab.
+/// Sends a request to one member, and returns the response as the lab would print it.
 async fn send(url: &str, request: DemoRequest) -> Result<String, Error> {
     let client = Client::new(url)?;
     let found = match request {

@@ -1,7 +1,7 @@
 //! The demo's input and output.
 //!
-//! A response may arrive while the user types the next command. It is then inserted above the
-//! prompt, so the typed text stays in place, and the terminal can keep its own line editing.
+//! A response may arrive while the user types the next command. The response is then inserted above
+//! the prompt, so the typed text stays in place, and the terminal can keep its own line editing.
 
 use std::io::{self, BufRead, IsTerminal, Write};
 use std::{env, thread};
@@ -9,7 +9,7 @@ use std::{env, thread};
 use rustix::termios::tcgetwinsize;
 use tokio::sync::mpsc;
 
-/// The prompt of the lab's scripts, too.
+/// The prompt. The scripts in `docs/lab.md` use the same one.
 pub const PROMPT: &str = "> ";
 
 /// The width of a terminal that does not report one.

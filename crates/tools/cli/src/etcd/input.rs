@@ -17,7 +17,7 @@ pub enum EtcdInvocation {
     Version,
 }
 
-/// The settings that the operator has set, by their names in the table.
+/// The settings that the operator has set, by their names in `table.rs`.
 #[derive(Default)]
 pub struct Values(BTreeMap<&'static str, SettingValue>);
 
@@ -93,7 +93,7 @@ impl Values {
     }
 }
 
-/// Reads all sources. As in etcd, a configuration file replaces the other two.
+/// Reads all sources. As in etcd, a configuration file replaces all flags and variables.
 pub fn read(
     flags: &[String],
     variables: &Variables,
@@ -193,7 +193,8 @@ pub fn etcd_variables(variables: &Variables) -> Vec<Variable<'_>> {
     found
 }
 
-/// An unknown variable is no error, because Kubernetes injects some for a Service named etcd.
+/// Reads the `ETCD_*` variables. An unknown variable causes only a warning, because Kubernetes
+/// injects such variables for a Service named etcd.
 fn read_variables(variables: &Variables, notices: &mut Vec<DeferredLogLine>) -> Result<Values, String> {
     let mut values = Values::default();
     let mut unknown = Vec::new();

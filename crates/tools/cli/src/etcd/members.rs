@@ -1,7 +1,7 @@
 //! Derives the members and this member's peer URLs from etcd's `--initial-*` settings.
 //!
-//! etcd reads those only at its first start. So once a member has a store, they may be stale or
-//! gone.
+//! etcd reads those settings only at its first start. So once a member has a store (its data on
+//! disk), the settings may be stale or absent.
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -20,13 +20,14 @@ const DEFAULT_CLUSTER: &str = "default=http://localhost:2380";
 pub struct InitialCluster {
     /// The peer URLs by name. etcd allows any order, but raftkv needs the same on all members.
     pub members: BTreeMap<String, Vec<Url>>,
-    /// If this is empty, the member keeps the URLs that it has had.
+    /// This member's peer URLs. If the list is empty, the member keeps its previous URLs.
     pub own_urls: Vec<Url>,
     pub may_bootstrap: bool,
 }
 
 impl InitialCluster {
-    /// Reads the settings of the member `name`. They may be inconsistent only if it `has_store`.
+    /// Reads the settings of the member `name`. Inconsistent settings are an error, unless the
+    /// member already has a store.
     pub fn new(values: &Values, name: &str, has_store: impl Fn() -> bool) -> Result<Self, String> {
         let may_bootstrap = match values.get("initial-cluster-state") {
             None => true,
@@ -60,7 +61,8 @@ impl InitialCluster {
             }
             // From here on, `--initial-cluster` is unset or stale.
             _ if !advertised.is_empty() => advertised,
-            // The member may not listen at the default URL, so it keeps the URLs that it has had.
+            // With `--listen-peer-urls`, the member might not listen at the default URL, so it
+            // keeps its previous URLs.
             _ if values.get("listen-peer-urls").is_some() && has_store() => Vec::new(),
             _ => vec![Url::localhost(PEER_PORT)],
         };
@@ -68,7 +70,8 @@ impl InitialCluster {
     }
 }
 
-/// Returns the peer URLs of the member `name` in the database that a migration has left, if any.
+/// Returns the peer URLs of the member `name` from the etcd database that a migration has left
+/// behind. The list is empty if there is no such database.
 pub fn urls_in_etcd(data_dir: &Path, name: &str) -> Result<Vec<Url>, String> {
     let mut databases = etcd_directory::renamed(data_dir).map(|member| etcd_directory::database(&member));
     let Some(database) = databases.find(|path| path.is_file()) else { return Ok(Vec::new()) };

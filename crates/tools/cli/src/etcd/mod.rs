@@ -28,10 +28,11 @@ use self::input::{EtcdInvocation, Values};
 use self::table::{EtcdSetting, FlagAction, SETTINGS};
 use crate::arguments::DEFAULT_COMMAND;
 
-/// The name of the command. A program with this name runs it, too.
+/// The name of the command. Starting the binary under this name also runs the command.
 const NAME: &str = "etcd";
 
-/// The release of etcd that this command stands in for. `scripts/compatibility` runs its tests.
+/// The release of etcd that this command stands in for. `scripts/compatibility` runs the tests of
+/// that release.
 const VERSION: &str = "3.7.4";
 
 /// Start a server with etcd's flags, ETCD_* variables or configuration file
@@ -129,8 +130,8 @@ fn version(variables: &Variables) -> &str {
     chosen.and_then(|text| text.to_str()).filter(|text| !text.is_empty()).unwrap_or(VERSION)
 }
 
-/// Lists all settings for `--help`. Each starts a line, because Kubernetes' envtest passes only the
-/// flags that it finds there.
+/// Lists all settings for `--help`. Each setting starts a line, because Kubernetes' envtest passes
+/// only the flags that it finds at the start of a line in the help.
 fn describe_settings() -> String {
     let mut translated = String::new();
     let mut ignored = String::new();
@@ -150,7 +151,7 @@ fn describe_settings() -> String {
 }
 
 /// Returns the arguments for clap if `typed` selects this command. Go's syntax for flags differs
-/// from clap's, so they pass through unparsed.
+/// from clap's, so a `--` makes clap pass the flags through unparsed.
 pub fn normalize(typed: &[OsString]) -> Option<Vec<OsString>> {
     Some(["raftkv", NAME, "--"].map(OsString::from).into_iter().chain(flags_in(typed)?.iter().cloned()).collect())
 }

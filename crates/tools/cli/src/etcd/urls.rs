@@ -49,8 +49,8 @@ impl Url {
         if self.is_wildcard() { Url { host: "localhost".to_owned(), ..self } } else { self }
     }
 
-    /// Returns the address that Go would listen on. It prefers IPv4 for localhost, and serves both
-    /// protocols at a wildcard.
+    /// Returns the address that Go would listen on. Go prefers IPv4 for localhost, and serves both
+    /// IPv4 and IPv6 at a wildcard address.
     pub fn listen_address(&self) -> String {
         let host = match self.host.as_str() {
             "localhost" => "127.0.0.1",

@@ -1,4 +1,4 @@
-//! Compares the keys of a source with those of the cluster.
+//! Compares the keys of a source, such as an export or a backup, with those of the cluster.
 
 use raftkv_client::{Client, Compare, Error, ListEntry, Op, OpPut, Range};
 use raftkv_store::KEY_BYTES_MAX;
@@ -104,7 +104,7 @@ impl Difference<'_> {
         value_fits && (1..=KEY_BYTES_MAX).contains(&self.key().len())
     }
 
-    /// Returns the condition that the key is still as it was found.
+    /// Returns a transaction condition that holds if the key is unchanged since the comparison.
     pub fn condition(&self) -> Compare {
         Compare::mod_revision(self.key(), self.found_revision())
     }
@@ -118,8 +118,8 @@ impl Difference<'_> {
     /// there is one.
     pub fn operation(&self, lease: Option<u64>) -> Op {
         let Some(wanted) = self.wanted else { return self.deletion() };
-        // The source's lease cannot be copied. If it has one, the key keeps the lease that it has in
-        // the cluster. Otherwise the put removes that lease.
+        // A lease cannot be copied from the source. If the key has a lease in the source, it keeps
+        // its current lease in the cluster. Otherwise the put removes the current lease.
         let keep_ttl = lease.is_none() && wanted.lease != 0;
         Op::Put(OpPut { lease, keep_ttl, ..OpPut::new(self.key(), &wanted.value) })
     }

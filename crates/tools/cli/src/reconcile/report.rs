@@ -8,7 +8,7 @@ use super::difference::Difference;
 use crate::error::{Result, warn};
 use crate::printer::{OutputFormat, Printer, escape_line, set_bytes};
 
-/// The number of keys that a command prints for each reason, unless it is a dry run.
+/// The maximum number of keys in each printed list. A dry run and JSON output show all keys.
 const SHOWN_MAX: usize = 50;
 
 /// Longer values are truncated.

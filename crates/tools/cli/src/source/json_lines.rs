@@ -8,8 +8,8 @@
 //! ```
 //!
 //! A file is *complete* if the marker of its last entry matches the count and the checksum of all
-//! its keys. It then has all keys of the marker's ranges. White space and the order of an object's
-//! fields do not matter. See `docs/design/backup/backups.md`.
+//! its keys. A complete file has all keys of the marker's ranges. White space and the order of an
+//! object's fields do not matter. See `docs/design/backup/backups.md`.
 
 use std::io::{self, BufRead};
 
@@ -68,7 +68,8 @@ impl KeyDigest {
     }
 }
 
-/// Turns entries into lines. It holds one entry back, because that may be the last one.
+/// Turns entries into lines. It holds the latest entry back, because the last line must carry the
+/// end marker.
 #[derive(Default)]
 pub struct LineEncoder {
     held: Option<Value>,
@@ -125,7 +126,8 @@ pub fn read(input: impl BufRead, is_wanted: impl Fn(&[u8]) -> bool) -> io::Resul
 }
 
 fn parse(json: Value) -> Result<(ListEntry, Option<EndMarker>), String> {
-    // A list without values would otherwise empty all keys.
+    // Require both fields. Otherwise, importing a list of keys without values would overwrite each
+    // value with an empty one.
     for field in ["key", "value"] {
         let has_text = !json[field].is_null();
         let has_base64 = !json[format!("{field}_base64")].is_null();

@@ -24,7 +24,7 @@ pub struct Revision {
     pub range: Range,
     /// In key order.
     pub keys: Vec<ChangedKey>,
-    /// Whether it was read from the cluster's history, and not from backups.
+    /// Whether the revision was read from the cluster's history, and not from backups.
     pub is_from_history: bool,
     /// Whether some later revisions were found neither in the history nor in the archive.
     pub has_gap: bool,
@@ -41,12 +41,12 @@ pub struct ChangedKey {
     pub after: Option<Box<ListEntry>>,
     /// The key's revision as of the last [`Revision::refresh`], or 0 if it did not exist.
     pub current_revision: u64,
-    /// Whether it then had the value and the lease of `before`.
+    /// Whether the key had the value and the lease of `before` at the last refresh.
     pub is_as_before: bool,
     /// The first later revision that has changed the key, or 0. `current_revision` cannot show that
     /// a deleted key was created and deleted again.
     pub next_revision: u64,
-    /// Whether another later revision has changed it, too.
+    /// Whether a revision after `next_revision` has changed the key, too.
     pub has_more_changes: bool,
 }
 
@@ -55,7 +55,8 @@ impl ChangedKey {
         &self.before.as_ref().or(self.after.as_ref()).expect("the key has a version").key
     }
 
-    /// The changes may come in any order, and more than once.
+    /// Records that a later revision has changed the key. Revisions may be reported in any order,
+    /// and more than once.
     fn add_later_change(&mut self, revision: u64) {
         if self.next_revision == 0 {
             self.next_revision = revision;
@@ -90,8 +91,8 @@ impl Revision {
         Ok(Revision { number, range, keys, is_from_history: true, has_gap: false, read_until })
     }
 
-    /// Reads the revision `number` from the backups, and the later changes from there, too, if the
-    /// history lacks them.
+    /// Reads the revision `number` from the backups. Also reads the later changes from the backups
+    /// if the cluster's history lacks them.
     pub async fn from_backups(
         client: &Client,
         access: &BackupAccess,
@@ -183,8 +184,8 @@ impl Revision {
     }
 }
 
-/// Returns the keys that differ between the states before and after a revision. Only one of them
-/// is in memory at a time.
+/// Returns the keys that differ between the states before and after a revision. Only one of the two
+/// states is in memory at a time.
 async fn compare_states(access: &BackupAccess, url: &OsStr, range: &Range, number: u64) -> Result<Vec<ChangedKey>> {
     let mut written = BTreeMap::new();
     // The hashes of the keys that the revision has left alone, in key order.
