@@ -1,7 +1,7 @@
 //! Manages users, roles and authentication.
 //!
-//! The server does not recognize a retry of these changes. If the response to an attempt is lost
-//! and the retry is rejected, the result is [`Error::Unknown`].
+//! These requests have no idempotency key, so the server cannot recognize a retry. If the response
+//! to an attempt is lost and the retry is rejected, the result is [`Error::Unknown`].
 
 use hyper::Method;
 use raftkv_json_types::{
@@ -33,7 +33,8 @@ impl Client {
         self.change(ClientRequest::new(Method::PUT, "/v1/auth").json(&SetAuthRequest { enabled })).await
     }
 
-    /// Returns a token for a user. It works at every member, and expires after 1 hour without use.
+    /// Returns a token for a user. The token works at every member, and expires after 1 hour
+    /// without use.
     ///
     /// # Errors
     ///
@@ -160,7 +161,7 @@ impl Client {
         self.change(role_request(Method::DELETE, name, "")).await
     }
 
-    /// Gives a permission to a role. It replaces an earlier one for exactly the same keys.
+    /// Gives a permission to a role. It replaces an earlier permission for exactly the same keys.
     ///
     /// # Errors
     ///

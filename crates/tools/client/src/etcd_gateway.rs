@@ -31,7 +31,8 @@ impl Client {
             None => return Ok(None),
         };
         let request = ClientRequest::new(Method::POST, "/v3/auth/authenticate").reads().json(&login);
-        // These errors have no status of their own. etcd's client compares the text, too.
+        // These errors have no status code of their own, so match their text, as etcd's client
+        // does.
         match self.fetch::<Token>(request).await {
             Err(Error::Rejected(why)) if why.contains("authentication failed") => Err(Error::Unauthenticated(why)),
             Err(error) if error.to_string().contains("authentication is not enabled") => Ok(None),

@@ -34,8 +34,8 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(30);
 pub(crate) const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Pause after each member was tried once.
 const ROUND_PAUSE: Duration = Duration::from_millis(100);
-/// No attempt starts with less time left, unless the whole timeout is short: the minimum is at most
-/// an eighth of one endpoint's share of the timeout.
+/// A retry starts only if at least this much time is left. With a short request timeout, the
+/// minimum shrinks to an eighth of one endpoint's share of that timeout.
 const ATTEMPT_TIME_MIN: Duration = Duration::from_millis(500);
 
 static X_LEADER_TIMEOUT: HeaderName = HeaderName::from_static("x-leader-timeout");
@@ -56,7 +56,7 @@ pub struct Client {
     on_retry: RetryCallback,
 }
 
-/// What a client and its clones have exchanged with any of the endpoints.
+/// Whether a client and its clones have tried to reach a server, and whether they have found one.
 #[derive(Debug, Default)]
 struct Contact {
     has_tried: AtomicBool,
@@ -166,7 +166,8 @@ impl Client {
     /// # Errors
     ///
     /// [`Error::InvalidEndpoint`] if the URL is invalid, or has another scheme than the endpoints.
-    /// Also if it would be the first to send the credentials to another machine without TLS.
+    /// Also if all endpoints are on this machine, and the new client would send the credentials to
+    /// another machine without TLS.
     pub fn for_member(&self, url: &str) -> Result<Self, Error> {
         let endpoints = parse_endpoints(url, "http")?;
         if is_https(&endpoints[0]) != is_https(&self.endpoints[0]) {
@@ -229,7 +230,8 @@ impl Client {
             if attempts.is_round_complete() {
                 sleep(ROUND_PAUSE).await;
             }
-            // An attempt without time for a response would make the outcome unknown.
+            // Stop if too little time is left. Another attempt would time out, and turn a write
+            // that was definitely not applied into one with an unknown outcome.
             if Instant::now() + ATTEMPT_TIME_MIN.min(time_per_endpoint / 8) >= deadline {
                 break;
             }

@@ -21,8 +21,8 @@ impl Client {
     /// [`Client::keep_alive`].
     ///
     /// Unless `wait` is zero, the lease stays in the queue afterwards, and the next call keeps its
-    /// position. Revoke the lease to leave the queue, or to release the lock. A delayed copy of a
-    /// request then has no effect, because the next tenure has another lease.
+    /// position. Revoke the lease to leave the queue, or to release the lock. Use a new lease each
+    /// time you acquire the lock, so that a delayed copy of an earlier request has no effect.
     ///
     /// # Errors
     ///
@@ -56,14 +56,17 @@ impl Client {
             request.parameter("lease", &lease.to_string()).parameter("value", value)
         };
         if wait.is_zero() {
-            // A lost attempt may leave the lease in the queue, whatever its retry reports.
+            // An attempt whose response was lost may leave the lease in the queue, whatever its
+            // retry reports. Without an idempotency key, the client reports that as an unknown
+            // outcome.
             return self.request_lock(request().without_idempotency_key()).await;
         }
 
         let began = Instant::now();
         let mut may_be_queued = false;
         loop {
-            // A member must respond well within an attempt, or it would look hung.
+            // Let the member wait for only half of an attempt's timeout. Otherwise the attempt
+            // would time out, and the member would look hung.
             let poll_time = wait.saturating_sub(began.elapsed()).min(self.time_per_endpoint() / 2);
             // Round up, because a request that does not wait leaves the queue.
             let poll = request().parameter("wait", &format!("{}ms", poll_time.as_millis() + 1));

@@ -33,7 +33,8 @@ impl Pool {
         let builder = legacy::Client::builder(TokioExecutor::new());
         let mut tcp = HttpConnector::new();
         tcp.set_connect_timeout(Some(HOST_CONNECT_TIMEOUT));
-        // Otherwise the first request would wait for the acknowledgment of the TLS handshake.
+        // Disable Nagle's algorithm. It would hold back the first request until the server has
+        // acknowledged the end of the TLS handshake.
         tcp.set_nodelay(true);
 
         let Some(mut config) = tls else { return Pool::Plain(builder.build(tcp)) };

@@ -162,7 +162,8 @@ pub(crate) fn to_error(request: &ClientRequest, status: StatusCode, code: Option
     // A 5xx without an error code comes from a proxy, perhaps after the member applied the write.
     let may_be_applied = request.writes && matches!(code, None | Some("outcome_unknown"));
     match status {
-        // The server's advice to use `https://` is not enough for a client without the CA.
+        // Replace the server's message. It only advises `https://`, but the client also needs the
+        // CA.
         StatusCode::BAD_REQUEST if code == Some("tls_required") => {
             Error::Handshake(HandshakeFailure::TlsRequired, Reason::new("this port requires TLS", code))
         }

@@ -135,7 +135,8 @@ impl LastErrors {
     pub fn after_final_error(self, request: &ClientRequest, error: Error) -> Error {
         let Some(unknown) = self.unknown else { return error };
         // These errors come from the store, which gives the same result to all attempts that share
-        // an idempotency key.
+        // an idempotency key. So the earlier attempt had this result, too, and the outcome is
+        // known.
         let is_from_store = matches!(error, Error::NotFound(_) | Error::Condition(_) | Error::Compacted(_));
         if request.has_idempotency_key && is_from_store { error } else { unknown }
     }

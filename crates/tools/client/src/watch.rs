@@ -14,7 +14,7 @@ pub struct Watch {
     source: EventSource,
     /// The events whose revision is not complete yet.
     pending: Option<Update>,
-    /// The keys that the caller has, if the watch has begun with the current keys.
+    /// The keys in the caller's copy of the range. Only a watch from `watch_initial` tracks them.
     keys: Option<BTreeSet<Vec<u8>>>,
 }
 
@@ -110,7 +110,8 @@ impl Watch {
                 self.pending.get_or_insert(empty).events.push(event);
                 Ok(None)
             }
-            // A member sends this after each revision, and never within one.
+            // A member sends a progress message after each revision, and never within one. So the
+            // pending update is complete.
             WatchMessage::Progress(_) => Ok(self.pending.take()),
             WatchMessage::Error(WatchError { code, detail }) => {
                 let why = Reason::new(detail, Some(&code));
