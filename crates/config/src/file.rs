@@ -11,15 +11,15 @@ use crate::kind::FlagKind;
 /// The name and the ID of the flag that names the file.
 pub const FLAG: &str = "config";
 
-/// A key must be at least this similar to a flag to get it as a suggestion. clap uses the same
-/// value.
+/// The error for an unknown key suggests a flag only if their names are more similar than this.
+/// clap uses the same value.
 const SIMILARITY_MIN: f64 = 0.7;
 
 /// One key of the file.
 #[derive(Debug)]
 pub struct FileSetting {
     pub name: String,
-    /// The value as the command line has it. `None` leaves the flag unset.
+    /// The value as it would be written on the command line. `None` leaves the flag unset.
     pub value: Option<String>,
     /// The place of the key, such as `raftkv.toml, line 3`.
     pub line: String,
@@ -83,8 +83,9 @@ fn to_text(flag: &Arg, name: &str, value: &DeValue<'_>) -> Result<Option<String>
     Ok(Some(text))
 }
 
-/// Returns the error for a key or a variable whose flag takes no value. That is `--temporary`: a
-/// leftover setting must not make a real member delete its data.
+/// Returns the error for a key or a variable whose flag takes no value. The only such flag is
+/// `--temporary`, with which a member deletes its data when it stops. A leftover setting must not
+/// make a real member do that.
 pub fn command_line_only(name: &str) -> String {
     format!("--{name} works only on the command line; remove this setting")
 }

@@ -33,9 +33,9 @@ pub trait Declare {
     /// The flag takes a list, which the configuration file can write as an array.
     fn list(self, separator: &'static str) -> Self;
 
-    /// The flag takes a list with commas, and each repetition on the command line adds to it,
-    /// provided that `is_valid` accepts the sum. Do not use this for a list that opens ports or
-    /// determines IDs.
+    /// The flag takes a comma-separated list. If the command line repeats the flag, the lists are
+    /// joined, provided that `is_valid` accepts the joined list. Do not use this for a list that
+    /// opens ports or determines IDs.
     fn additive(self, is_valid: fn(&str) -> bool) -> Self;
 
     /// The flag takes `true` or `false`, which the configuration file can write without quotes.
@@ -67,7 +67,8 @@ impl Declare for Arg {
     }
 
     fn switch(self) -> Self {
-        // The value needs its `=`, because `--allow-plain $UNSET` would turn the switch on.
+        // A value must follow `=`. Otherwise `--allow-plain $VALUE` would turn the switch on if the
+        // shell variable is unset.
         let flag = self.boolean().value_name("BOOL").num_args(0..=1).require_equals(true);
         flag.default_value("false").default_missing_value("true").hide_default_value(true).hide_possible_values(true)
     }

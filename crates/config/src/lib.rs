@@ -1,8 +1,9 @@
 //! The server settings. [`Config`] defines each one's flag, default, limits and help.
 //!
 //! A field's name determines its flag, `--data-dir`, its environment variable, `RAFTKV_DATA_DIR`,
-//! and its key in the configuration file, `data-dir`. A list, a boolean and a flag that protects
-//! something declare that with the methods in `kind`.
+//! and its key in the configuration file, `data-dir`. A field uses the attributes in `kind` to
+//! declare that it is a list, a boolean, or *protective*: a flag that protects data or restricts
+//! access.
 
 mod backups;
 mod data_dir;
@@ -43,10 +44,12 @@ use self::values::{
 /// every node.
 pub const VALUE_BYTES_MAX: u64 = 4 << 20;
 
-/// Enough for 10 minutes of an idle Kubernetes cluster with a thousand nodes.
+/// The default of `--history-bytes`. It holds 10 minutes of changes from an idle Kubernetes cluster
+/// with a thousand nodes.
 pub const HISTORY_BYTES_DEFAULT: u64 = 64 << 20;
 
-/// With less memory, the fixed buffers leave no space for a store.
+/// The lower limit of `--memory-bytes`. With less memory, the fixed buffers leave no space for a
+/// store.
 pub const MEMORY_BYTES_MIN: u64 = 128 << 20;
 
 /// The default of `--cluster`: a single node.
@@ -381,7 +384,8 @@ impl Config {
         self.tls.check(self.flag_with_https())
     }
 
-    /// Checks the name and the addresses. A program that embeds a member sets them without clap.
+    /// Checks the name and the addresses. A program that embeds a member sets these fields
+    /// directly, so clap has not validated them.
     fn check_names(&self) -> Result<(), String> {
         let check = |flag: &str, text: &Option<String>, parse: fn(&str) -> Result<String, String>| match text {
             Some(text) => parse(text).map(drop).map_err(|why| format!("--{flag} {text:?}: {why}")),

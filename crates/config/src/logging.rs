@@ -8,7 +8,8 @@ pub enum LogFormat {
     Json,
 }
 
-/// A log line about the settings, which are parsed before logging starts.
+/// A log line about the settings. It is written later, because the settings are parsed before
+/// logging starts.
 #[derive(Debug)]
 pub enum DeferredLogLine {
     Info(String),

@@ -1,5 +1,5 @@
-//! The valid range of each numeric setting. The flags' parsers and [`check`] both use them, because
-//! a program can also fill a [`Config`] itself.
+//! The valid range of each numeric setting. The flags' parsers enforce these ranges. So does
+//! [`check`], because a program can also fill in a [`Config`] without parsing any flags.
 
 use std::fmt::Debug;
 use std::ops::RangeInclusive;

@@ -1,7 +1,8 @@
 //! Combines the sources of the settings: flags, environment variables and a server's `--config`.
 //!
-//! A flag overrides its variable, which overrides the file. Variables and keys become arguments, so
-//! clap parses all three alike, and a flag remains the only definition of its setting.
+//! A flag overrides its variable, which overrides the file. Each variable and each key of the file
+//! is converted to a command-line argument. So clap parses all three sources alike, and the flag
+//! remains the only definition of a setting.
 
 use std::ffi::{OsStr, OsString};
 use std::fmt::{self, Display};
@@ -127,7 +128,8 @@ struct SettingSources<'a> {
 impl<'a> SettingSources<'a> {
     /// Returns `None` if the arguments ask for help, which must work despite an invalid variable.
     fn new(command: &'a Command, args: &[OsString], variables: &'a Variables) -> Option<Self> {
-        // The flags may be incomplete without the other sources, so `parse` reports errors later.
+        // Ignore errors here, because a required flag may come from another source. `parse` reports
+        // errors once it has combined the sources.
         let lenient = without_variables(command.clone()).ignore_errors(true).args_override_self(true).mut_args(|arg| {
             if arg.get_action().takes_values() { arg.value_parser(value_parser!(OsString)) } else { arg }
         });
@@ -186,8 +188,8 @@ impl<'a> SettingSources<'a> {
 
 /// Returns whether a server with these arguments takes settings from the environment.
 ///
-/// With `--temporary` it does not. The variables in a developer's shell may name the cluster, the
-/// secret or the backups of a real deployment.
+/// With `--temporary` it does not, because the variables in a developer's shell may name the
+/// cluster, the secret or the backups of a real deployment.
 pub fn reads_variables(args: &[OsString]) -> bool {
     !args.iter().any(|arg| arg == "--temporary")
 }
@@ -197,7 +199,8 @@ pub fn variable_for(flag: &str) -> String {
     format!("RAFTKV_{}", flag.to_uppercase().replace('-', "_"))
 }
 
-/// Each flag of a server has a variable. Other flags name theirs with `env`.
+/// Returns the environment variable of a flag. Each server flag has one. A flag of another command
+/// has one only if it declares it with clap's `env`.
 fn variable_of(command: &Command, flag: &Arg) -> Option<String> {
     if is_server(command) { flag.get_long().map(variable_for) } else { flag.get_env()?.to_str().map(str::to_owned) }
 }

@@ -14,7 +14,7 @@ impl Config {
     pub fn unused_settings(&self, settings: &[RawSetting], variables: &Variables) -> Vec<String> {
         let mut warnings = Vec::new();
         for RawSetting { name, value, source, .. } in settings {
-            // A switch that is off asks for nothing.
+            // A boolean flag that is set to false requests no feature, so it needs no warning.
             if *source != SettingSource::Default
                 && value.as_ref().is_some_and(|value| value != "false")
                 && let Some(reason) = self.why_unused(name, variables)
