@@ -17,7 +17,8 @@ impl EtcdServices {
         Ok(self.header(changed.header))
     }
 
-    /// Hashes a new password. With an empty one, the user cannot log in.
+    /// Hashes a new password. Returns `None` for an empty password, and the user then cannot log in
+    /// with a password.
     async fn new_password(&self, password: &str, hashed: &str) -> Result<Option<PasswordHash>, Status> {
         match (password, hashed) {
             ("", "") => Ok(None),
@@ -29,7 +30,7 @@ impl EtcdServices {
     pub async fn auth_status(self, _: AuthStatusRequest) -> Result<AuthStatusResponse, Status> {
         let Revisioned { header, value } = self.kv().auth_status(Consistency::Linearizable).await.map_err(error::of)?;
         let header = self.header(header);
-        // etcd counts from 1.
+        // etcd's auth revision starts at 1, and the store's version at 0.
         Ok(AuthStatusResponse { header, enabled: value.is_enabled, auth_revision: value.version + 1 })
     }
 

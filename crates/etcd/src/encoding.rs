@@ -24,7 +24,8 @@ use tonic::Status;
 
 use crate::{Messages, Queued, error};
 
-/// Maximum request size, also as JSON. The store has lower limits, which produce etcd's error.
+/// Maximum size of an encoded request, in protobuf or JSON. The store's own limits are lower, and
+/// exceeding them produces the error that etcd returns.
 pub const REQUEST_BYTES_MAX: usize = 8 << 20;
 
 /// Maximum size of a request in a stream. The largest valid one has two keys in base64.
@@ -60,8 +61,8 @@ impl Encoding {
             return Ok(request);
         }
         check_grpc_length(&request)?;
-        // gzip starts with two magic bytes. It ends with the uncompressed length, so the memory can
-        // be reserved first.
+        // gzip starts with two magic bytes. The data ends with the uncompressed length, so the
+        // memory can be reserved before decompression.
         let compressed @ &[0x1f, 0x8b, .., a, b, c, d] = &request[PREFIX_BYTES..] else {
             return Err(Status::unimplemented("the request is not compressed with gzip; use gzip or no compression"));
         };
@@ -122,7 +123,8 @@ impl Encoding {
         let encoded = match self {
             Encoding::Grpc => {
                 let length = response.encoded_len();
-                // The charge may exceed the budget, and so evict this very connection.
+                // This charge may exceed the memory budget, which may then evict (close) this same
+                // connection.
                 let _charge = (length > SMALL_BYTES_MAX).then(|| json::charge_encoding(account, length));
                 if account.is_evicted() {
                     return Err(error::evicted());
@@ -140,9 +142,9 @@ impl Encoding {
 
     /// Splits a request stream into its messages.
     ///
-    /// A task reads the body even while the call is busy, because many small frames would take far
-    /// more memory in h2's buffers. Each queued request is charged to the memory budget, which
-    /// bounds the queue.
+    /// A separate task reads the body even while the call is busy. Unread requests would wait as
+    /// small frames in h2's buffers, where they take far more memory. The queue has no length
+    /// limit: each request in it is charged to the memory budget instead.
     pub fn split(self, client: &ConnectedClient, mut body: RequestBody) -> Messages<Queued<Bytes>> {
         let api = client.api.clone();
         let account = client.account().clone();

@@ -40,8 +40,8 @@ pub fn no_leader() -> Status {
     etcd(Code::Unavailable, "no leader")
 }
 
-/// Ends a watch stream that cannot create a watcher. Clients then resume their watchers on a new
-/// stream, but would give up after [`no_leader`].
+/// Ends a watch stream that cannot create a watcher. After this error, clients resume their
+/// watchers on a new stream. After [`no_leader`], they would give up.
 pub fn behind() -> Status {
     rejection(Rejection::Behind)
 }
@@ -64,7 +64,8 @@ pub fn outcome(error: &Status) -> OutcomeLabel {
     }
 }
 
-/// Like `status`, for an error that comes with a revision. etcd's errors have no place for that.
+/// Like `status`, for an error that comes with a revision. The revision is dropped, because etcd's
+/// errors have no field for it.
 pub fn of(rejection: Revisioned<Error>) -> Status {
     status(rejection.value)
 }

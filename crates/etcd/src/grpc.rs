@@ -138,7 +138,8 @@ impl Frames {
                 Some(Ok(small)) if small.len() < FRAME_BYTES => batch.extend_from_slice(&small),
                 Some(Ok(mut large)) => {
                     if !batch.is_empty() {
-                        // The response stays in memory until the client has read the batch.
+                        // Charge the large response to the memory budget, because it stays in
+                        // memory until the client has read the batch.
                         large = self.account.charge(large.len()).attach(large);
                     }
                     self.state = BodyState::Large(large);

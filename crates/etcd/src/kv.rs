@@ -47,8 +47,8 @@ impl EtcdServices {
                 return Ok(RangeResult { first: range_response(self.header(header), page), rest: None });
             }
 
-            // The range is long, so it is read again in parts. Only the count of the first page is
-            // kept: its entries would hold memory while the parts wait for theirs.
+            // The range is long, so it is read again in parts. Keep only the count from the first
+            // page. Its entries would hold memory while the parts wait for memory of their own.
             page.entries = Vec::new();
             page.more = false;
             let all = Query { revision: Some(list.revision), count: false, ..query.clone() };

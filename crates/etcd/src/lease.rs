@@ -1,4 +1,7 @@
 //! The Lease service. etcd's TTLs are in seconds, and the store's are in milliseconds.
+//!
+//! The leader renews a lease in its memory if it can. Other renewals *need the log*: they are
+//! written as a log entry, and so wait for the disks.
 
 use std::time::Duration;
 
@@ -21,11 +24,13 @@ const TTL_SECONDS_MAX: i64 = 9_000_000_000;
 /// Maximum number of leases renewed in one batch.
 const KEEP_ALIVES_MAX: usize = 1000;
 
-/// How long renewals wait for those in the same stream that need the log.
+/// How long a keep-alive stream waits for the renewals that need the log, before it sends the
+/// responses to the other renewals.
 const LOG_WAIT_MAX: Duration = Duration::from_millis(500);
 
-/// How long a stream goes on after the log has rejected a renewal. The client must try another
-/// member, but the renewals that it has sent along may need no disk.
+/// How long a stream stays open after the log has rejected a renewal. The client must then try
+/// another member. But the other renewals that it has already sent may not need the log, and can
+/// still succeed here.
 const LINGER: Duration = Duration::from_millis(50);
 
 type LoggedRenewals<'s> = BoxFuture<'s, Result<Vec<LeaseKeepAliveResponse>, Status>>;
@@ -60,7 +65,8 @@ impl EtcdServices {
     /// together share one query to the leader, and one log entry if they need the log.
     ///
     /// The responses have the order of the requests, unless the log is slow. A client renews all
-    /// its leases in one stream, and a new lease must not cost it the others while the disks stall.
+    /// its leases in one stream. While the disks stall, a renewal that needs the log, such as that
+    /// of a new lease, must not delay the other renewals until their leases expire.
     pub fn lease_keep_alive(
         self,
         requests: Messages<Queued<LeaseKeepAliveRequest>>,
@@ -69,7 +75,8 @@ impl EtcdServices {
         let batches = requests.map_ok(|queued| queued.request.id.cast_unsigned()).try_ready_chunks(KEEP_ALIVES_MAX);
         Box::pin(try_stream! {
             let mut batches = batches.take_until(Box::pin(async { self.kv().until_revoked().await }));
-            // Each has taken `LOG_WAIT_MAX` to get here, or is about to end the stream.
+            // The renewals that have waited for the log longer than `LOG_WAIT_MAX`, and the errors
+            // that will end the stream after `LINGER`.
             let mut late = FuturesUnordered::new();
             loop {
                 let (responses, outcome) = tokio::select! {
@@ -93,7 +100,8 @@ impl EtcdServices {
         })
     }
 
-    /// Renews leases, and adds those to `late` for which the log is slow or unavailable.
+    /// Renews a batch of leases. If the log is slow or unavailable, the renewals that need it are
+    /// added to `late`.
     async fn renew_batch<'s>(&'s self, ids: Vec<u64>, late: &mut FuturesUnordered<LoggedRenewals<'s>>) -> Renewed {
         let Revisioned { header, value: ttls } = match self.kv().renew_in_memory(&ids).await {
             Ok(renewed) => renewed,
@@ -157,7 +165,8 @@ impl EtcdServices {
     }
 }
 
-/// Returns the responses from memory, with those from the log in the gaps and after them.
+/// Merges the responses of a batch in request order. The responses in `logged` replace each `None`
+/// in `in_memory`, and any that remain are appended.
 fn merge(
     in_memory: Vec<Option<LeaseKeepAliveResponse>>,
     logged: Result<Vec<LeaseKeepAliveResponse>, Status>,

@@ -84,7 +84,8 @@ impl EtcdServices {
             cluster_id: self.api.service.known_cluster_id().map_or(0, |id| id.get()),
             member_id: self.api.service.id().0,
             revision: 0,
-            // The entry's term may be older, and clients abandon a member whose term decreases.
+            // Report the member's current term. The term of the result's log entry may be older,
+            // and clients abandon a member whose term decreases.
             raft_term: self.api.service.leadership().term,
         }
     }

@@ -157,7 +157,8 @@ impl Method {
         Ok(EtcdServices::new(client, caller.map_err(error::status)?.into_owned()))
     }
 
-    /// Starts a call. A stream has no latency, because it lasts as long as its client wants.
+    /// Starts a call. The latency of a stream is not recorded, because a stream lasts as long as
+    /// its client wants.
     pub(crate) fn start<'a>(
         &self,
         call: GrpcCall<'a>,

@@ -22,8 +22,8 @@ pub fn grpc_methods() -> impl Iterator<Item = GrpcMethod> {
             (false, true) => "server_stream",
             (false, false) => "unary",
         };
-        // Streams and locks wait by design. A contended lock would raise etcd's alert for slow
-        // calls.
+        // Streams and locks wait by design, so they are not timed. A contended lock would otherwise
+        // raise etcd's alert for slow calls.
         let is_timed = !method.is_server_streaming && method.operation != Operation::Lock;
         GrpcMethod::new(method.grpc_path, kind, is_timed)
     })
@@ -100,8 +100,8 @@ struct OpenCall {
 
 impl OpenCall {
     fn fail(&mut self, error: &Status) {
-        // The call of an HTTP/1 client that has left ends with `Unavailable`, but nothing has
-        // failed.
+        // If an HTTP/1 client disconnects, its call ends with `Unavailable`. Count that as
+        // canceled, because nothing has failed.
         self.code = Some(if self.client.closing.is_cancelled() { Code::Cancelled } else { error.code() });
     }
 
@@ -117,7 +117,8 @@ impl OpenCall {
                     }
                     self.metrics.sent_bytes.inc_by(response.len() as u64);
                     sent_bytes += response.len() as u64;
-                    // hyper drops a body that has reached its `Content-Length`, without polling it.
+                    // Record the success now. hyper drops a body that has reached its
+                    // `Content-Length`, so it never polls for the end of this stream.
                     if size_bytes == Some(sent_bytes) {
                         self.code = Some(Code::Ok);
                     }

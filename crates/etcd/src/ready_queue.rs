@@ -30,7 +30,8 @@ impl ReadyQueue {
     /// This method is cancel safe.
     pub async fn next(&mut self) -> i64 {
         let woken = self.receiver.recv().await.expect("the queue has a sender");
-        // Unlike a store, the swap also acquires the changes of the wake-ups that were merged.
+        // A wake-up that found the flag set has sent nothing. Unlike an atomic `store`, the swap
+        // synchronizes with such wake-ups, so the caller sees the changes that they announced.
         woken.is_queued.swap(false, Ordering::AcqRel);
         woken.id
     }

@@ -9,7 +9,8 @@ use raftkv_etcd_proto::v3electionpb::CampaignRequest;
 use raftkv_etcd_proto::v3lockpb::LockRequest;
 use raftkv_front_end::metrics::Subject;
 
-/// Returns the subject of any request. The compiler resolves the type checks.
+/// Returns the *subject* of any request: its first key, or the name of its lock. The downcasts are
+/// resolved at compile time.
 pub fn subject(request: &impl Any) -> Subject<'static> {
     let request: &dyn Any = request;
     let key = (request.downcast_ref().map(|range: &RangeRequest| &range.key))
