@@ -10,8 +10,9 @@
 //! | `/v1` watches, requests that require a leader | They end, and new ones are rejected. |
 //! | gRPC | The HTTP/2 handshake waits, from the start until the member has first caught up. |
 //!
-//! Other requests are always served. They wait for a leader if they need one. A keep-alive stream
-//! that requires a leader ends only without one, because a member that lags can still renew leases.
+//! Other requests are always served. They wait for a leader if they need one. A lease keep-alive
+//! stream that requires a leader ends only when the member has no leader, because a member that
+//! merely lags can still renew leases.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +26,8 @@ use tracing::{info, warn};
 /// How long a member keeps its clients without a leader. A normal election is shorter.
 const GRACE: Duration = Duration::from_secs(2);
 
-/// The interval between read barriers while the member is available.
+/// The interval between read barriers while the member is available. A *read barrier* waits until
+/// the member has applied every acknowledged write, so it fails on a member that lags.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The pause after a failed read barrier.

@@ -84,7 +84,7 @@ pub async fn read_framed(
             if capacity > max {
                 return Err(too_large());
             }
-            // The chunk is in memory while the reservation waits.
+            // Charge the chunk now, because it is already in memory while `reserve` waits.
             charge.resize(charge.bytes() + chunk.len());
             reserve(&mut charge, capacity).await?;
         }
@@ -104,7 +104,8 @@ pub async fn read_framed(
 
 /// Waits for the memory for a body of this length.
 async fn reserve(charge: &mut Charge, length: usize) -> Result<(), ApiError> {
-    // The minimum transfer rate does not apply while the server makes the client wait.
+    // The memory budget may evict a client that sends too slowly. The client is not to blame while
+    // the server waits for memory, so that time does not count.
     charge.set_in_transfer(false);
     charge.grow(BODY_COPIES * length).await.map_err(|error| ApiError::write_failed(error.into()))?;
     charge.set_in_transfer(true);
@@ -139,8 +140,8 @@ pub async fn read_rest(api: &Api, method: &Method, body: &mut RequestBody) {
     }
 }
 
-/// Discards the buffered rest of a body, so that the connection can be reused. Returns false if
-/// more is to come.
+/// Discards the part of a body that has already arrived, so that the connection can be reused.
+/// Returns false if the body has not ended.
 pub async fn drain(body: &mut RequestBody) -> bool {
     poll_fn(|cx| {
         while !body.is_end_stream() {

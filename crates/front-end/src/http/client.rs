@@ -27,7 +27,8 @@ pub struct ConnectedClient {
     pub is_local: bool,
     pub is_http2: bool,
     pub is_tls: bool,
-    /// Whether the port was full. The connection then serves only administrative requests.
+    /// Whether the port was at its connection limit when the client connected. The connection then
+    /// serves only administrative requests.
     pub is_over_limit: bool,
     /// Ends waiting calls and streams: on shutdown, or when an HTTP/1 client has left.
     pub closing: CancellationToken,
@@ -72,8 +73,8 @@ impl ConnectedClient {
         Box::pin(self.api.session(&self.caller).log_in(credentials)).await.map(Cow::Owned)
     }
 
-    /// Returns the caller of a request if it has what the route needs. Call this before reading the
-    /// body.
+    /// Returns the caller of a request, or an error if the caller does not meet `need`. Call this
+    /// before reading the body.
     pub async fn authorize(
         &self,
         authorization: Option<Authorization>,

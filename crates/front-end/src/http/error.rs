@@ -7,7 +7,8 @@ use hyper::header::HeaderName;
 use raftkv_json_types::Problem;
 use raftkv_store::{self as store, ApplyError, AuthError, ChangeFailure, Conflict, Denial, Header, Rejection, Session};
 
-/// Completes the message of [`Conflict::Separated`], which cannot name this server's flags.
+/// The advice that follows the message of [`Conflict::Separated`]. That message comes from a
+/// library, which does not know this server's flags.
 pub const SEPARATED_HINT: &str = ": restart it with --advertise-peer, for example http://10.0.0.1:9021";
 const FIND_DOWN_MEMBERS: &str = "; try again, or run `raftkv status` to see whether a majority of the members is down";
 
@@ -55,7 +56,8 @@ impl ApiError {
         ApiError { revision, ..ApiError::new(StatusCode::PRECONDITION_FAILED, reason) }
     }
 
-    /// Adds the position of the store at the rejection. `Header` is not an HTTP header.
+    /// Adds the log index, term and revision at which the request was rejected. `Header` is not an
+    /// HTTP header.
     pub fn header(self, header: Header) -> Self {
         ApiError { header: Some(header), ..self }
     }
@@ -159,7 +161,8 @@ impl ApiError {
             store::Error::NotApplied(rejection) => format!("{error}{}", write_hint(rejection)),
             store::Error::Unknown => format!("{error}; a retry is safe only with the same Idempotency-Key"),
             store::Error::StoreFull | store::Error::DeletionTooLarge { .. } => error.to_string(),
-            // The messages of these errors do not state the outcome, because reads have them too.
+            // The messages of these errors do not state the outcome, because reads can fail with
+            // the same errors.
             store::Error::EmptyKey
             | store::Error::KeyTooLong { .. }
             | store::Error::ValueTooLarge { .. }

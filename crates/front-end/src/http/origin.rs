@@ -118,8 +118,8 @@ impl OriginPolicy {
     /// permits.
     ///
     /// With `check_host`, `Host` must name this machine. Otherwise only the origin's host is
-    /// checked. A server cannot know all of its network names, so set it only for loopback
-    /// connections and for a [browser](is_from_browser).
+    /// checked. A server cannot know all of its network names, so set `check_host` only for
+    /// loopback connections and for a [browser](is_from_browser).
     pub fn check(&self, headers: &HeaderMap, uri: &Uri, check_host: bool) -> Result<bool, OriginError> {
         let header = |name: &HeaderName| headers.get(name).map(|value| value.to_str().unwrap_or("?"));
         let host = uri.authority().map(Authority::as_str).or_else(|| header(&HOST));

@@ -30,8 +30,8 @@ pub struct Consumption {
     pub bytes: AtomicUsize,
     /// The number of paused bodies.
     pub paused_bodies: AtomicUsize,
-    /// Covers the buffered frames. h2 keeps them until the last body is dropped, even after the
-    /// connection has closed.
+    /// Charges the buffered frames to the memory budget. h2 keeps them until the last body is
+    /// dropped, even after the connection has closed.
     pub charge: Mutex<Charge>,
 }
 
@@ -87,8 +87,8 @@ impl Drop for RequestBody {
     }
 }
 
-/// A body that is being read. Dropping this subtracts the wait for the body from the request's
-/// time, so that even an aborted upload is not a slow request.
+/// A body that is being read. Dropping it subtracts the time spent waiting for the client from the
+/// request's latency. So a slow upload does not count as a slow request, even if it is aborted.
 pub struct Upload<'a, 'm> {
     pub body: &'a mut RequestBody,
     pub measurement: &'a mut RequestMeasurement<'m>,

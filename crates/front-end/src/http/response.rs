@@ -85,11 +85,12 @@ pub const JSON: HeaderValue = HeaderValue::from_static("application/json");
 pub const BEARER_CHALLENGE: HeaderValue = HeaderValue::from_static(r#"Bearer realm="raftkv""#);
 
 /// Ends a stream of server-sent events, and tells the client to reconnect in a second. A browser's
-/// `EventSource` gets this instead of 503, after which it would never try again.
+/// `EventSource` gets this text instead of status 503, because it never reconnects after a 503.
 pub const RECONNECT: &str = ": this member is unavailable\nretry: 1000\n\n";
 
 const ANY: HeaderValue = HeaderValue::from_static("*");
-/// For a browser, the wildcard does not include `Authorization`.
+/// Allows all request headers in CORS. `Authorization` is listed, because browsers exclude it from
+/// the wildcard.
 const ALL_HEADERS: HeaderValue = HeaderValue::from_static("*, authorization");
 const CHALLENGE: HeaderValue = HeaderValue::from_static(r#"Basic realm="raftkv", charset="UTF-8""#);
 
@@ -201,8 +202,8 @@ impl ResponseBuilder {
         self.with(X_ESTIMATED_LENGTH.clone(), number(bytes))
     }
 
-    /// Streams a body. The headers stop proxies from buffering it, which nginx does by default and
-    /// others do for compression.
+    /// Streams a body. The headers stop proxies from buffering the body. nginx buffers by default,
+    /// and other proxies buffer in order to compress.
     pub fn stream(self, status: StatusCode, kind: HeaderValue, stream: ResponseBody) -> HttpResponse {
         self.with(header::CONTENT_TYPE, kind)
             .with(header::CACHE_CONTROL, HeaderValue::from_static("no-store, no-transform"))

@@ -87,8 +87,11 @@ impl Operation {
         }
     }
 
-    /// Returns whether the table of clients shows the operation as a recent request. The others
-    /// would hide what a short connection is for. The store itself reports a watch, with its key.
+    /// Returns whether the table in `raftkv clients` may show the operation as a client's recent
+    /// request.
+    ///
+    /// Other operations, such as a login, would hide what a short-lived connection is for. Watches
+    /// are left out because the store reports them itself, with their keys.
     fn is_sampled(self) -> bool {
         self.is_timed() || matches!(self, Self::Lock | Self::Compact | Self::Backup)
     }
@@ -284,8 +287,9 @@ impl RequestMeasurement<'_> {
 
     /// Records the duration in the histogram, and among the slow requests.
     fn record_latency(&self, row: &Row) {
-        // A client can stretch a request that is rejected. For example, a wrong password takes a
-        // second. Redis' errors are the exception, because a script can end in one at its timeout.
+        // Ignore client errors, because a client can make them slow at will. For example, a wrong
+        // password takes a second. Redis errors can still count as slow requests, because a script
+        // that times out ends in such an error.
         if self.outcome == OutcomeLabel::ClientError && self.protocol != ProtocolLabel::Redis {
             return;
         }

@@ -1,4 +1,7 @@
 //! Reports the connections that were rejected or closed at the connection limit.
+//!
+//! They appear in the log, and as a problem in the *verdict*: the summary of the cluster's health
+//! that `raftkv status` shows.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -12,7 +15,7 @@ use tracing::warn;
 use super::LOG_INTERVAL;
 use crate::Api;
 
-/// The verdict has the problem for this long after the last line in the log.
+/// How long the problem stays in the verdict after the last warning was logged.
 const PROBLEM_TIME: Duration = Duration::from_secs(60);
 
 /// What has been reported so far.
@@ -46,7 +49,8 @@ impl ConnectionLimit {
 }
 
 /// Returns a clause that names the IP address with the most connections. Returns `None` if most
-/// connections have closed since, because the client that is left may be innocent.
+/// connections have closed since, because the remaining clients may not be the ones that filled the
+/// port.
 fn heaviest_address(api: &Api) -> Option<String> {
     let mut connections = BTreeMap::new();
     for ((address, _), activity) in api.limits.net.budget.clients().0 {
