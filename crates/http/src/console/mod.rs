@@ -1,7 +1,7 @@
 //! Serves the web console, whose files are embedded in the binary. `README.md` has the design.
 //!
 //! The page is at `/`, which cannot be a key, and its other files are under the reserved `/ui/`.
-//! They contain no data, so they need no login, and other sites may link to them.
+//! These files contain no stored data, so they need no login, and other sites may link to them.
 
 use hyper::header::{CONTENT_SECURITY_POLICY, HeaderValue, LOCATION, REFERRER_POLICY};
 use hyper::{Method, StatusCode};
@@ -61,12 +61,12 @@ pub enum Resource {
         media_type: &'static str,
         content: &'static str,
     },
-    /// `/ui/`, where Consul has its console.
+    /// Redirects to the page from `/ui/`, where Consul has its console.
     Redirect,
 }
 
 impl Resource {
-    /// Returns the resource that a request asks for. Only a browser gets the page at `/`. Another
+    /// Returns the resource that a request asks for. Only a browser gets the page at `/`. Any other
     /// client has probably left the key out of its URL, and gets an error.
     pub fn find(method: &Method, path: &str, headers: &Headers) -> Option<Self> {
         if !is_read(method) {

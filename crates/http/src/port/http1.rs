@@ -43,8 +43,9 @@ pub async fn serve(client: Arc<ConnectedClient>, events: &Arc<SharedEvents>, con
         // response. Lingering discards that input first.
         Ok(()) if last_response.is_request_unread => connection.linger().await,
         Ok(()) => {}
-        // An HTTP/1.0 client such as nginx reads such a response until the connection closes. It
-        // would mistake a graceful close for a complete response.
+        // An HTTP/1.0 client such as nginx reads a response without a length until the connection
+        // closes. After a graceful close, it would take the truncated response for a complete one.
+        // So reset the connection.
         Err(_) if last_response.has_unknown_length => connection.reset(),
         Err(error) => {
             debug!(%error, "client connection failed");
@@ -87,7 +88,8 @@ impl Http1Server<'_> {
             pin!(hyper_settings(client.api.limits.header_timeout).serve_connection(TokioIo::new(socket), service));
 
         tokio::select! {
-            // hyper runs the handler, which sets `is_waiting`. So it must be polled first.
+            // Poll `serving` first. It runs the handler, which sets the flag `is_waiting` that the
+            // last branch reads.
             biased;
             outcome = &mut serving => return outcome,
             () = client.closing.cancelled() => {}

@@ -13,13 +13,15 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 /// hyper's read buffer is limited to this size, so larger values arrive in several chunks.
 pub const READ_BUFFER_BYTES_MAX: usize = 64 << 10;
 
-/// A connection that one task uses in two places. The lock is never contended.
+/// A connection that both hyper and the server use. They run in the same task, so the lock is never
+/// contended.
 pub type SharedConnection = Mutex<Connection>;
 
 pub struct Http1Socket<'a> {
     pub connection: &'a SharedConnection,
     pub is_tls: bool,
-    /// Covers hyper's read buffer, which grows with the largest request and never shrinks.
+    /// Charges hyper's read buffer to the memory budget. That buffer grows with the largest request
+    /// and never shrinks.
     pub buffer: Charge,
     /// The bytes that were read since the last write.
     pub request_bytes: usize,

@@ -46,8 +46,8 @@ pub fn target(bytes: &[u8]) {
     }
 }
 
-/// Parses `bytes` as the peer URLs in the body of a POST. They must be few enough for all members,
-/// and parse to the same URLs when they are printed.
+/// Parses `bytes` as the peer URLs in the body of a POST. There must be at most `URLS_MAX` of them,
+/// and they must parse to the same URLs when they are printed.
 pub fn addresses_body(bytes: &[u8]) {
     let urls = match addresses(bytes) {
         Ok(urls) => urls,
@@ -58,8 +58,8 @@ pub fn addresses_body(bytes: &[u8]) {
     assert_eq!(addresses(text.as_bytes()).ok(), Some(urls));
 }
 
-/// Parses `bytes` as an `Authorization` header. Unless it is empty, it must count as credentials, so that
-/// it never falls back to the client certificate.
+/// Parses `bytes` as an `Authorization` header. A non-empty header must count as credentials, so
+/// that the request never falls back to the client certificate.
 pub fn authorization(bytes: &[u8]) {
     let Ok(header) = HeaderValue::from_bytes(bytes) else { return };
     let Some(authorization) = Authorization::parse(header) else { return assert!(bytes.is_empty()) };

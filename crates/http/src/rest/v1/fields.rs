@@ -8,7 +8,7 @@ use raftkv_store::{KeyEntry, KeyValue, Revisions};
 use serde::Serialize;
 use serde_json::ser::{Formatter, Serializer};
 
-/// Lends a key or a value to a response.
+/// Wraps a key or a value for a JSON response, without copying it.
 pub fn borrow(bytes: &[u8]) -> Borrowed<'_> {
     Some(bytes.into())
 }
@@ -31,7 +31,8 @@ pub fn bytes(name: &'static str, text: Option<String>, base64: Option<String>) -
 }
 
 /// Formats JSON that stays one line for every reader. JSON permits Unicode's line breaks in a
-/// string, but Python's `splitlines`, and so its HTTP clients, split on them.
+/// string, but Python's `splitlines` splits on them, and so do the HTTP clients that use it. This
+/// formatter escapes them.
 struct OneLine;
 
 impl Formatter for OneLine {
