@@ -1,6 +1,7 @@
 //! Runs a `DEL` with more keys or bytes than a transaction can have, as several transactions.
 //!
-//! Cache libraries clear their entries with `KEYS` and one `DEL`, however many there are.
+//! Such a deletion is not atomic. It is supported because cache libraries clear a cache with `KEYS`
+//! and a single `DEL`, however many keys there are.
 
 use bytes::Bytes;
 use raftkv_store::command::Command;
@@ -22,13 +23,14 @@ pub fn is_needed(command: &CommandSpec, arguments: &[Bytes], database: Database)
     if !command.has(Flag::DeletesKeys) || keys.len() <= BATCH_KEYS {
         return false;
     }
-    // The exact size decides, so that every deletion that can be atomic is.
+    // Check the exact size, so that every deletion that fits into one transaction stays atomic.
     keys.len() > OPS_MAX
         || command.step(arguments, database).is_ok_and(|step| !fits_log_entry(&Command::Txn(vec![step.block])))
 }
 
 /// Deletes the keys, and returns how many existed. Nothing is deleted if a key is invalid or
-/// forbidden. A failure after the first batch is [`Error::Unknown`].
+/// forbidden. A failure after the first batch is reported as [`Error::Unknown`], because some keys
+/// may already be deleted.
 pub async fn run(kv: &Session<'_>, database: Database, keys: &[Bytes]) -> Result<Frame, Error> {
     let prefix = match database.prefix() {
         Ok(prefix) => prefix,

@@ -77,7 +77,8 @@ pub async fn info(api: &Api, client: &ClientState, wanted: &[Bytes]) -> Result<F
     Ok(Frame::text(text))
 }
 
-/// `WAIT replicas timeout`. It never waits, because a majority has every acknowledged write.
+/// `WAIT replicas timeout`. It never waits, because every acknowledged write is already on a
+/// majority of the members.
 pub async fn wait(api: &Api) -> Parsed<'static> {
     let node = api.service.node_status().await.map_err(|error| error_reply(error.into()))?;
     let others = node.quorum() - 1;

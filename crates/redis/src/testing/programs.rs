@@ -1,7 +1,7 @@
-//! Runs pipelines of Redis commands, and programs of them as scripts, for the simulation.
+//! Runs pipelines of Redis commands, and scripts, for the simulation.
 //!
-//! The programs are Rust functions. Lua's time limit reads the real clock, so a seed would not
-//! reproduce a run with it.
+//! A *program* is a Rust function that stands in for a Lua script. Lua's time limit reads the real
+//! clock, so a seed would not reproduce a simulation that runs Lua.
 
 use std::sync::Arc;
 
