@@ -13,7 +13,8 @@ use tokio::task::{JoinError, block_in_place, spawn_blocking, yield_now};
 use tokio::time::sleep;
 
 thread_local! {
-    /// Set if work runs in place. The function returns the simulated delay before and after it.
+    /// Set if work runs in place. The function returns the simulated delay before and after each
+    /// piece of work.
     static IN_PLACE: Cell<Option<fn() -> Duration>> = const { Cell::new(None) };
 }
 
@@ -43,8 +44,8 @@ async fn pause(delay: Duration) {
     }
 }
 
-/// Runs `work`. If it is long, this thread first hands its other tasks to another one, so that the
-/// raft node and other clients do not wait.
+/// Runs `work`. If `is_long`, this thread first hands its other tasks to another thread, so that
+/// the raft node and other clients do not wait.
 pub fn offload<T>(is_long: bool, work: impl FnOnce() -> T) -> T {
     let has_other_threads =
         || Handle::try_current().is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread);
@@ -61,7 +62,8 @@ pub struct Throttle {
 impl Throttle {
     /// Work runs for at least this long between two pauses.
     const SLICE: Duration = Duration::from_micros(200);
-    /// The longest pause. A slice may only seem long, because the thread was preempted.
+    /// The longest pause. Pauses are capped because a slice of work also seems long if the thread
+    /// was preempted during it.
     const PAUSE_MAX: Duration = Duration::from_millis(20);
 
     /// Blocks for nine times as long as the caller has worked since the last pause.

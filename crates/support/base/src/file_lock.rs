@@ -1,9 +1,9 @@
 //! A lock on a file that no child process can prolong.
 //!
-//! A `flock` belongs to the open file, and closing releases it only with the last descriptor. A
-//! child has a copy of each descriptor from `fork` until `exec`. So if another thread starts a
-//! process while we close a locked file, the lock outlasts its owner. An explicit unlock releases it
-//! for all copies.
+//! A `flock` belongs to the open file, and is released only when the last descriptor of that file
+//! is closed. A child has a copy of each descriptor from `fork` until `exec`. So if another thread
+//! starts a process while we close a locked file, the lock outlasts its owner. `FileLock` therefore
+//! unlocks explicitly, which releases the lock for all copies.
 
 use std::fs::{File, TryLockError};
 use std::sync::Arc;

@@ -10,7 +10,8 @@ use std::ops::Deref;
 use parking_lot::{Mutex, MutexGuard};
 
 thread_local! {
-    /// Set while a test runs its threads as coroutines on this one. The function switches threads.
+    /// Set while a test simulates several threads as coroutines on this OS thread. The function
+    /// switches between them.
     static SCHEDULER: Cell<Option<fn(ThreadState)>> = const { Cell::new(None) };
 }
 
@@ -53,7 +54,8 @@ impl<T> Deref for Preemptible<T> {
 }
 
 impl<T> Preemptible<Mutex<T>> {
-    /// Locks the mutex. In a test, it first lets the holder run, which shares this thread.
+    /// Locks the mutex. In a test, this yields to the holder until the mutex is free. Blocking
+    /// would deadlock, because the holder is a coroutine on the same OS thread.
     #[inline]
     pub fn lock(&self) -> MutexGuard<'_, T> {
         if let Some(switch) = scheduler() {
@@ -72,7 +74,7 @@ fn scheduler() -> Option<fn(ThreadState)> {
 }
 
 /// Runs `test`, and meanwhile calls `switch` before each access to a [`Preemptible`] value on this
-/// thread. A release build never calls it.
+/// thread. A release build never calls `switch`.
 pub fn with_scheduler<T>(switch: fn(ThreadState), test: impl FnOnce() -> T) -> T {
     SCHEDULER.set(Some(switch));
     let output = test();

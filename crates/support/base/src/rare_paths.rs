@@ -1,8 +1,8 @@
-//! Makes rare code paths common in the simulation, and counts that it reaches them.
+//! Makes rare code paths common in the simulation, and counts how often it reaches them.
 //!
 //! A [`Threshold`] corresponds to a randomized knob of FoundationDB, and [`count_reached`] to its
-//! coverage macro. Both compile to nothing in a release build. Their state belongs to the thread,
-//! because a simulated cluster runs in one.
+//! coverage macro. Both compile to nothing in a release build. Their state is thread-local, because
+//! a whole simulated cluster runs on one thread.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -30,8 +30,8 @@ impl<T: Copy + TryInto<u64>> Threshold<T> {
         if self.is_tiny() { self.tiny } else { self.normal }
     }
 
-    /// Returns whether a test has chosen the tiny value. The choice depends only on its seed and on
-    /// the two values, so a new threshold does not affect the others.
+    /// Returns whether a test has chosen the tiny value. The choice depends only on the test's seed
+    /// and on this threshold's two values, so a new threshold does not affect the others.
     #[inline]
     pub fn is_tiny(self) -> bool {
         if !IS_ENABLED {
@@ -47,7 +47,8 @@ impl<T: Copy + TryInto<u64>> Threshold<T> {
 /// A threshold that decides what a log entry does, so all members must have the same value.
 ///
 /// Unlike a [`Threshold`], it cannot be tuned. During a rolling upgrade, members with different
-/// values would apply the same entry differently. A change therefore needs a new command format.
+/// values would apply the same entry differently. A change therefore needs a new *command format*,
+/// the version number that says which commands a member can apply.
 #[derive(Debug, Clone, Copy)]
 pub struct ReplicatedThreshold<T = usize> {
     /// The value that the server uses.
