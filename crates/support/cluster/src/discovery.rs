@@ -65,9 +65,9 @@ pub struct ClusterView {
     pub id: MemberId,
     /// The boot number of its process.
     pub boot: u64,
-    /// The peer URLs that it advertises.
+    /// The peer URLs that the reporting member advertises.
     pub urls: Vec<PeerUrl>,
-    /// Whether it waits for the log to list those URLs.
+    /// Whether the member has moved, and waits for the membership in the log to list its new URLs.
     pub is_moving: bool,
     /// `None` until the first leader has committed the ID, which precedes all writes.
     pub cluster_id: Option<ClusterId>,
@@ -76,9 +76,10 @@ pub struct ClusterView {
     pub leader: Option<MemberId>,
     /// Index of the last committed entry.
     pub commit: u64,
-    /// The last entry of its log, committed or not.
+    /// The last entry of the reporting member's log, committed or not.
     pub last: LogPosition,
-    /// The newest command format in use.
+    /// The newest command format in use. This version number increases with each release whose
+    /// commands older releases cannot apply.
     pub command_format: u32,
     /// The members that bootstrapped the cluster.
     pub initial_members: Vec<Member>,
@@ -98,7 +99,7 @@ pub struct ClusterView {
     /// Whether the reporting member loses its data when it stops.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_temporary: bool,
-    /// Whether the member has a stream from each other member. Peers are not told.
+    /// Whether the member has a stream from each other member. This field is not sent to peers.
     #[serde(skip)]
     pub is_fully_connected: bool,
     /// What the cluster needs from a new member's memory.
@@ -127,7 +128,7 @@ impl ClusterView {
     }
 
     /// Whether both members belong to one cluster. A member that does not know its cluster ID yet
-    /// matches any, as in the handshake.
+    /// matches any cluster ID, as in the peer handshake.
     pub fn is_same_cluster(&self, other: &ClusterView) -> bool {
         let ids_match = match (self.cluster_id, other.cluster_id) {
             (Some(own), Some(other)) => own == other,

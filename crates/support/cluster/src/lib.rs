@@ -99,7 +99,8 @@ pub struct ReplacedMember {
     pub directory_id: Option<u64>,
 }
 
-/// Lets a peer compare its log with that of a replaced member, which exchanges no raft messages.
+/// A summary of a replaced member's log. That member exchanges no raft messages, so a peer uses the
+/// summary to compare the two logs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogSummary {
     /// The index of the last entry that the member has applied to its membership.
@@ -116,7 +117,8 @@ pub struct LogSummary {
     pub last_hash: u64,
 }
 
-/// Sets the scheme with which URLs are displayed. Those from the disk or a peer have `http://`.
+/// Sets the scheme with which URLs are displayed. URLs that were read from disk or received from a
+/// peer always have `http://`, even if the cluster uses TLS.
 pub fn set_https<'a>(urls: impl IntoIterator<Item = &'a mut PeerUrl>, is_https: bool) {
     for url in urls {
         url.is_https = Ignored(is_https);
@@ -371,7 +373,8 @@ pub struct Profile {
     /// Where clients of other protocols reach the member: `HOST:PORT` by protocol name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub addresses: BTreeMap<String, String>,
-    /// The newest command format that the member can apply, or 0 if unknown.
+    /// The newest command format that the member can apply, or 0 if unknown. The format increases
+    /// with each release whose commands older releases cannot apply.
     pub command_format: u32,
     /// Its values for the [shared settings](crate::settings).
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -391,8 +394,8 @@ pub struct Process {
 }
 
 impl Process {
-    /// Whether this announcement should replace `other` in the log: it is from a later start with
-    /// the same data directory.
+    /// Whether this process should replace `other` in the log. That is the case if it is a later
+    /// start on the same data directory.
     pub fn supersedes(&self, other: &Process) -> bool {
         self.directory_id == other.directory_id && self.boot > other.boot
     }

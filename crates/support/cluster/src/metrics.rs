@@ -76,11 +76,12 @@ pub struct Metrics {
     pub peer_snapshot_received_bytes: Family<PeerLabel, Counter>,
     pub peer_dropped_messages: Family<PeerLabel, Counter>,
     pub peer_round_trip_seconds: Family<PeerLabel, Gauge<f64, AtomicU64>>,
-    /// The round trips of all pings, in seconds, for each current peer. It is not registered.
+    /// The round trips of all pings, in seconds, for each current peer. This field is not
+    /// registered: the front end exports it among etcd's metrics.
     pub peer_round_trips: Mutex<BTreeMap<MemberId, Histogram>>,
     pub peer_clock_drift_seconds: Family<PeerLabel, Gauge<f64, AtomicU64>>,
-    /// The membership changes that were requested at the peer port, by outcome. It is not
-    /// registered.
+    /// The membership changes that were requested at the peer port, by outcome. This field is not
+    /// registered: the front end adds it to the count of audit events.
     pub peer_changes: Mutex<BTreeMap<&'static str, u64>>,
     pub transport_rejected: Family<ReasonLabel, Counter>,
     pub transport_duplicates: Counter,

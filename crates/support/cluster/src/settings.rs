@@ -22,8 +22,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::MemberId;
 
-/// The limit for `StateMachine::size_bytes`, which the service
-/// enforces. The log keeps a member from joining or voting if its cap is too low for the state.
+/// The limit for `StateMachine::size_bytes`, which the service enforces. A member may not join or
+/// vote if its cap for this setting is too low to hold the state.
 pub const QUOTA_BYTES: &str = "quota-bytes";
 
 /// The limit for `StateMachine::history_bytes`, which the service enforces by deleting history.
@@ -48,8 +48,8 @@ pub struct Setting {
     /// The largest value that the member's memory allows, in bytes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cap: Option<u64>,
-    /// Whether the member has derived the value itself. Such values differ between machines
-    /// without being a mistake.
+    /// Whether the member has computed the value itself, because the operator did not set it. Such
+    /// values may differ between machines, which is not a misconfiguration.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_derived: bool,
 }
@@ -94,7 +94,7 @@ impl SharedSettings {
         Some(value.min(cap.unwrap_or(UNLIMITED)))
     }
 
-    /// Returns the value in effect if all voters have announced theirs.
+    /// Returns the value in effect if all voters have announced this setting, and otherwise `None`.
     pub fn agreed(&self, name: &str) -> Option<u64> {
         let is_complete = self.voters.values().all(|settings| settings.contains_key(name));
         if is_complete { self.value(name) } else { None }
@@ -119,12 +119,13 @@ impl SharedSettings {
         self.by_voter(name).filter_map(|(_, setting)| setting.cap).min()
     }
 
-    /// Returns what a voter needs while the state and its history have these sizes.
+    /// Returns the memory requirements for a voter, while the state and its history have these
+    /// sizes.
     pub fn requirements(&self, state_bytes: u64, history_bytes: u64) -> Requirements {
         let own_cap = self.own.get(QUOTA_BYTES).and_then(|quota| quota.cap);
         let lowest_cap = self.lowest_cap(QUOTA_BYTES).or(own_cap).unwrap_or(UNLIMITED);
-        // A full store may exceed its quota. It must still accept a machine of the same size as its
-        // smallest voter, so it never requires more than that.
+        // A full store may exceed its quota. The cluster must still accept a machine of the same
+        // size as its smallest voter, so the requirement stays just below that voter's cap.
         let required_bytes_max = lowest_cap - lowest_cap / CAP_TOLERANCE_DIVISOR;
         Requirements {
             state_bytes: state_bytes.min(required_bytes_max),
