@@ -11,10 +11,10 @@ use super::Budget;
 const BUDGET_DIVISOR: usize = 16;
 const BYTES_MAX: usize = 16 << 20;
 
-/// Memory for an entry besides what its key and its value point to.
+/// The overhead of an entry, excluding the heap memory of its key and its value.
 const ENTRY_BYTES: usize = 256;
 
-/// Values that outlive the connection that has added them.
+/// A cache for values that outlive the connection that added them.
 ///
 /// A full cache removes the oldest entry of the user that holds the most bytes. The newest entry
 /// always stays.

@@ -2,16 +2,16 @@
 //! charge is *small* up to `SMALL_BYTES_MAX`, and *large* above it.
 //!
 //! Requests and responses have one queue each. A queue grants memory while the budget's total stays
-//! below the queue's threshold. Each user waits separately, so an allocation that does not fit
-//! delays no other user.
+//! below the queue's threshold. Each user has a separate line in the queue, so an allocation that
+//! does not fit delays no other user.
 //!
 //! **Overdrafts prevent deadlock.** Suppose that the threshold is 8 MiB, and that two requests each
 //! hold 4 MiB and need 1 MiB more. They would wait for each other forever. So one charge per queue
-//! may *overdraw*: it grows beyond the threshold until its request has finished. If that takes too
-//! long, the next charge may overdraw, too.
+//! may *overdraw*: it grows beyond the threshold until its request has finished. If that request
+//! takes too long, the next charge may overdraw, too.
 //!
-//! **Reservations.** A *reservation* charges memory before the work begins. Above
-//! `UNRESERVED_BYTES_MAX`, it waits even if it is small, because hundreds of connections can
+//! **Reservations.** A *reservation* charges memory before the work begins. A reservation above
+//! `UNRESERVED_BYTES_MAX` may wait even if it counts as small, because hundreds of connections can
 //! reserve at once. Up to a fixed total, reservations *bypass* the queue, so that a short request
 //! does not wait behind slow downloads.
 
@@ -57,7 +57,8 @@ pub struct OverBudget {
 /// The large allocations that wait for memory.
 #[derive(Debug, Default)]
 pub(super) struct AllocationQueue {
-    /// The threshold for the budget's total.
+    /// The queue grants memory without an overdraft while the budget's total stays within this
+    /// threshold.
     pub used_bytes_max: usize,
     /// Lets only the first allocation of each user try to get memory.
     turns: Turns,
@@ -83,7 +84,8 @@ struct Overdraft {
 }
 
 impl Overdrafts {
-    /// Returns the time until which the open overdrafts keep `user` from beginning one.
+    /// Returns the time until which the open overdrafts keep `user` from beginning another
+    /// overdraft.
     fn blocked_until(&self, user: Option<&str>) -> Option<Instant> {
         let deadline = |overdraft: &Overdraft| {
             let is_own = overdraft.user.as_deref() == user;
@@ -125,7 +127,7 @@ impl AllocationQueue {
 impl Account {
     /// Records memory without waiting. This may evict any connection, including this one.
     ///
-    /// If the charge grows, it waits in the queue of the responses.
+    /// If `grow` has to wait for this charge later, it uses the response queue.
     #[inline]
     pub fn charge(&self, bytes: usize) -> Charge {
         let mut charge = Charge::new(self.clone(), false);
@@ -163,7 +165,7 @@ impl Account {
 pub struct Charge {
     account: Account,
     bytes: usize,
-    /// Whether the charge waits in the queue of the requests, or in that of the responses.
+    /// Whether the charge waits in the request queue or in the response queue.
     is_request: bool,
     /// The number of this charge's overdraft, or 0.
     overdraft: u64,
@@ -250,7 +252,8 @@ impl Charge {
         self.grow_in_queue(bytes).await
     }
 
-    /// Counts a reservation toward those that bypass the queue, if they have room for it.
+    /// Lets a reservation bypass the queue, unless it would exceed the limit for all such
+    /// reservations together. Returns whether it may bypass.
     fn try_bypass(&mut self, bytes: usize) -> bool {
         let budget = self.account.budget();
         let fits = bytes <= SMALL_BYTES_MAX || budget.charged_bytes() + bytes <= budget.eviction_target();
@@ -273,7 +276,7 @@ impl Charge {
         }
         let more = Charge::new(self.account.clone(), self.is_request);
         // Wait in a separate task. The caller may be a response stream, which is not polled while
-        // its client does not read. It would then keep its turn, and block the queue.
+        // its client does not read. Such a caller would keep its turn, and so block the queue.
         let waiting = tokio::spawn(more.wait_in_queue(bytes - self.bytes, self.overdraft != 0));
         let mut more = blocking::finished(AbortOnDropHandle::new(waiting)).await;
         // This charge takes over the bytes and any new overdraft, so dropping `more` frees nothing.
@@ -341,7 +344,7 @@ impl Charge {
     }
 
     /// Sets whether the server holds this memory while it waits for the client to send or to read.
-    /// The minimum transfer rate applies to the client only during that time.
+    /// During that time, a client that transfers too slowly may be evicted.
     #[inline]
     pub fn set_in_transfer(&mut self, is_in_transfer: bool) {
         if is_in_transfer == self.is_in_transfer {

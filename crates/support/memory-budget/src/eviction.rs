@@ -13,7 +13,8 @@
 //! - `connections_target`: the same 60 MiB minus the caches, which no eviction frees.
 //! - `with_sockets_bytes_max`, 128 MiB: the limit for charges and kernel socket buffers together.
 //! - The thresholds of the queues, 16 MiB for requests and 48 MiB for responses. They cause no
-//!   eviction. Above them, large allocations take turns, and each turn is an *overdraft*.
+//!   eviction. Above a threshold, large allocations take turns to exceed it. Each such turn is an
+//!   *overdraft* (see `charge.rs`).
 
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::time::Duration;
@@ -23,7 +24,8 @@ use tokio::time::{Instant, sleep};
 use super::order::{EvictionOrder, EvictionReason};
 use super::{Account, Budget, SMALL_BYTES_MAX};
 
-/// A client is slow if it takes longer than [`SLOW_TIME`] for this many bytes.
+/// Defines the minimum transfer rate. A client is slow if it takes longer than [`SLOW_TIME`] to
+/// send or read this many bytes.
 const RATE_BYTES: usize = 64 << 10;
 const SLOW_TIME: Duration = Duration::from_secs(1);
 
@@ -35,7 +37,7 @@ pub(super) const STUCK_TIME: Duration = Duration::from_secs(10);
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Eviction runs each time the charges exceed the budget by another 1/16 of it. Evicted connections
-/// need a moment to free their memory, so it cannot run for every allocation.
+/// need a moment to free their memory, so eviction cannot run for every allocation.
 const EVICTION_STEPS: usize = 16;
 
 /// The sockets are measured once they may have grown by 1/8 of the budget.
@@ -73,7 +75,8 @@ impl Budget {
         }
 
         // While the charges exceed `pause_bytes`, the server does not read from the users that have
-        // lost a connection (`Account::is_paused`). At half of that, it forgets these users.
+        // lost a connection (`Account::is_paused`). Once the charges fall below half of
+        // `pause_bytes`, the list of these users is cleared.
         let pause_bytes = used_bytes_max.saturating_add(self.cache_bytes.load(Relaxed)).min(self.bytes_max);
         self.pause_bytes.store(pause_bytes, Relaxed);
         if self.charged_bytes() < pause_bytes / 2 {
@@ -143,7 +146,8 @@ impl Account {
         loop {
             let checked = Instant::now();
             sleep(CHECK_INTERVAL).await;
-            // The server itself has stalled, so its clients could not transfer anything.
+            // If the sleep took far too long, the server itself has stalled. Its clients could not
+            // transfer anything meanwhile, so the wait starts over.
             if checked.elapsed() > 2 * CHECK_INTERVAL {
                 since = Instant::now();
             }
@@ -152,7 +156,8 @@ impl Account {
             let mut order = EvictionOrder::new(budget, Account::bytes);
             let fitted_before = fits(&order);
             // Evict all slow clients at once, or each would block the queue until its overdraft
-            // times out. Only an authenticated client may cause that.
+            // times out. Only the allocation of an authenticated client may trigger these
+            // evictions.
             let evicts_slow = waited >= SLOW_TIME && self.user().is_some();
             order.evict_while(|remaining, user, reason| {
                 (evicts_slow && remaining.has_slow())

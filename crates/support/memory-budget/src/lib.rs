@@ -4,15 +4,16 @@
 //! [`Charge`]. The total stays within the [`Budget`] by backpressure first, and by eviction last:
 //!
 //! - Backpressure: the server stops reading an unauthenticated connection once it holds 1 MiB.
-//!   While the budget is exceeded, it also stops reading from each user whose connections were
-//!   evicted.
+//!   While the budget is exceeded, the server also stops reading from each user whose connections
+//!   were evicted.
 //! - `charge.rs`: a large allocation or a reservation waits in a queue until it fits.
 //! - `eviction.rs`: the server closes connections if a queue is stuck or the budget is exceeded.
 //! - `order.rs`: the order in which connections are evicted.
 //!
 //! The accounts also count requests and bytes, which `clients.rs` adds up for each client.
 //!
-//! Charges are estimates. [`Budget::enforce`] corrects them with the memory that is really free.
+//! Charges are estimates. So [`Budget::enforce`] also evicts connections if measurements show that
+//! memory is short.
 //!
 //! `docs/design/limits.md` explains the rules.
 
@@ -53,7 +54,7 @@ pub use self::fair_semaphore::FairSemaphore;
 use self::socket_buffers::SocketBuffers;
 
 /// An allocation or a connection up to this size is *small*. A small allocation waits only if it is
-/// a reservation.
+/// a reservation (see `charge.rs`).
 pub const SMALL_BYTES_MAX: usize = 128 << 10;
 
 /// The memory limit of a connection before login. It fits the 100 concurrent streams that RFC 9113
@@ -80,7 +81,8 @@ pub struct Budget {
     /// The bytes written to sockets, or found in newly accepted ones, since the last measurement.
     unmeasured_bytes: AtomicUsize,
     next_measurement_millis: AtomicU64,
-    /// The time of the last [`Budget::enforce`]. Requests read it instead of the clock.
+    /// The time of the last [`Budget::enforce`]. A request uses this as the current time, to avoid
+    /// reading the clock.
     enforced_millis: AtomicU64,
     /// While `charged` is above this, the server stops reading from the connections of
     /// `evicted_users`. An evicted connection frees its memory only after all its tasks have run,

@@ -5,7 +5,8 @@
 //! 3. The connections of the user that holds the most memory.
 //!
 //! Within each of these groups, the IP address that holds the most memory loses the next
-//! connection. [`Rank`] orders those of one address. An established watcher is evicted last.
+//! connection. [`Rank`] orders the connections of one address. An established watcher is evicted
+//! last.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -15,7 +16,8 @@ use tracing::warn;
 
 use super::{Account, Budget, SMALL_BYTES_MAX};
 
-/// Unauthenticated connections keep this much. Otherwise idle users could lock out all new clients.
+/// Unauthenticated connections are evicted first only while they together hold more than this.
+/// Otherwise idle users could lock out all new clients.
 pub(super) const LOGIN_RESERVE_BYTES: usize = 1 << 20;
 
 /// Why a connection is evicted next.
@@ -28,7 +30,7 @@ pub(super) enum EvictionReason {
 
 /// The connections that are not evicted yet.
 pub(super) struct EvictionOrder {
-    /// By user. `None` has the unauthenticated connections.
+    /// The connections of each user. The key `None` stands for the unauthenticated connections.
     groups: BTreeMap<Option<String>, CandidateGroup>,
 }
 
@@ -171,7 +173,8 @@ impl EvictionCandidate {
         let user = self.account.user();
         budget.evicted_users.lock().insert(user.map(str::to_owned));
         budget.evictions.fetch_add(1, Relaxed);
-        // An unauthenticated client can cause evictions at any rate.
+        // The warning is throttled, because an unauthenticated client can cause any number of
+        // evictions.
         if budget.log_throttle.is_due() {
             let why = match reason {
                 EvictionReason::Unauthenticated => "has not authenticated",

@@ -1,7 +1,7 @@
 //! Bounds and measures a socket's kernel buffers, which count toward a cgroup's memory limit.
 //!
 //! The kernel keeps the unsent bytes of a closed socket for minutes, where the process can neither
-//! measure nor discard them. So such a socket stays open until it has delivered them.
+//! measure nor discard them. So the server keeps a socket open until those bytes are delivered.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
@@ -17,7 +17,8 @@ use tracing::debug;
 /// socket itself uses about as much kernel memory.
 const NEGLIGIBLE_BYTES_MAX: usize = 4 << 10;
 
-/// How often a closing socket checks its send buffer. The kernel has no event for an empty one.
+/// How often a closing socket checks its send buffer. It has to poll, because the kernel does not
+/// signal that the buffer is empty.
 const DELIVERY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Lets any thread measure the socket of a connection.
@@ -66,8 +67,8 @@ impl SocketBuffers {
         self.sizes().send_bytes > NEGLIGIBLE_BYTES_MAX
     }
 
-    /// Stops measuring `stream`. If it has bytes to deliver and was not reset, a duplicate stays
-    /// open.
+    /// Stops measuring `stream`. If the stream has unsent bytes and was not reset, a duplicate of
+    /// its descriptor stays open, so that `deliver` can wait for them.
     pub fn release(&self, stream: &TcpStream, write_timeout: Duration) -> io::Result<()> {
         let has_unsent = self.has_unsent();
         *self.0.lock() = SocketState::Closed;
@@ -101,8 +102,8 @@ impl SocketBuffers {
         *self.0.lock() = SocketState::Closed;
     }
 
-    /// Resets the connection and frees its buffers now. Under overload, the connection's task may
-    /// not run for seconds.
+    /// Resets the connection and frees its buffers now. This does not wait for the connection's
+    /// task, which may not run for seconds under overload.
     pub fn discard(&self) {
         if let Some(socket) = self.0.lock().descriptor() {
             disconnect(socket);
