@@ -40,7 +40,8 @@ impl Drop for Counted {
 enum Negotiated {
     Plain(Socket),
     Trusted(Box<Encrypted>),
-    /// The peer CA has signed its certificate, but that is not a member's, for the given reason.
+    /// The peer CA has signed the client's certificate, but the certificate does not belong to a
+    /// member. The error says why.
     NotAMember(Box<Encrypted>, io::Error),
 }
 
@@ -92,7 +93,7 @@ impl Acceptor {
         None
     }
 
-    /// Waits for the client's first byte, and performs the TLS handshake if it begins one.
+    /// Waits for the client's first byte, and performs the TLS handshake if that byte starts one.
     async fn negotiate<P: Protocol>(
         &self,
         socket: Socket,

@@ -79,7 +79,8 @@ impl Connection {
     }
 
     /// Returns the common name in the client's verified certificate, or `None` if it presented no
-    /// certificate. The name is empty if the certificate has none. Another member is `root`.
+    /// certificate. The name is empty if the certificate has none. For the certificate of another
+    /// member, the name is `root`.
     pub fn client_name(&self) -> Option<&str> {
         match &self.stream {
             Plain(_) => None,
@@ -137,7 +138,8 @@ impl Connection {
         Ok(&self.ahead)
     }
 
-    /// Makes later reads return `bytes` first. A protocol upgrade may have read too far.
+    /// Makes later reads return `bytes` first. This puts back bytes that the caller has read too
+    /// early, for example during a protocol upgrade.
     pub fn unread(&mut self, bytes: &[u8]) {
         self.ahead = [bytes, &self.ahead].concat().into();
     }

@@ -35,7 +35,8 @@ const UNSENT_BYTES_MAX: usize = 32 << 10;
 const BULK_READ_BYTES: usize = 32 << 10;
 
 /// Memory for an established connection: the keys, the certificates and the buffer of one record.
-/// The larger buffers exist only while a large message passes, which has its own charge.
+/// Larger buffers exist only during the transfer of a large message, and that message is charged to
+/// the memory budget separately.
 pub const MEMORY_BYTES: usize = 24 << 10;
 
 /// An established TLS connection.

@@ -12,7 +12,7 @@ use super::timeout_scale::TimeoutScale;
 #[derive(Debug, Clone)]
 pub struct PortLimits {
     /// The maximum number of open connections. At the limit, a new client replaces an
-    /// unauthenticated connection, or a connection of the user that has the most. Without
+    /// unauthenticated connection, or a connection of the user with the most connections. Without
     /// authentication, the new client gets an error instead of waiting in the listen queue.
     pub connections_max: usize,
     /// Counts the connections that were rejected or replaced at that limit. Clones share it.

@@ -1,8 +1,8 @@
 //! A listening socket that no child process can keep open.
 //!
-//! A child has a copy of each descriptor from `fork` until `exec`. If we only closed our own, the
-//! port would stay in use meanwhile, and the kernel would accept connections that get no response.
-//! `shutdown` ends the listening for all copies.
+//! A child has a copy of each descriptor from `fork` until `exec`. If we only closed our own
+//! descriptor, the port would stay in use meanwhile, and the kernel would accept connections that
+//! get no response. `shutdown` ends the listening for all copies.
 
 use std::io;
 use std::ops::Deref;
@@ -20,7 +20,8 @@ pub struct Listener {
     /// Whether the operator has exempted this address from the port's TLS.
     pub(crate) is_exempt: bool,
     /// Counts this listener and its duplicates. The last one shuts the socket down. `None` for a
-    /// socket from the caller, who may have further descriptors in use.
+    /// socket that the caller has bound. Such a socket is never shut down, because the caller may
+    /// still use other descriptors for it.
     owners: Option<Arc<()>>,
 }
 

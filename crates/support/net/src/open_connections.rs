@@ -1,8 +1,9 @@
 //! Tracks the connections of a port, to choose the one to evict at the connection limit.
 //!
 //! If more than 1/16 of the connections are unauthenticated, the oldest of those is evicted.
-//! Otherwise, the user with the most connections loses the newest one of its address with the most.
-//! This module has its own index, so that an accept during a flood need not sort all connections.
+//! Otherwise, the user with the most connections loses one: the newest from the IP address where
+//! that user has the most connections. This module has its own index, so that an accept during a
+//! flood need not sort all connections.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -44,7 +45,7 @@ impl OpenConnections {
         true
     }
 
-    /// Evicts the oldest connection of the address that has the most, whatever its user.
+    /// Evicts the oldest connection of the IP address with the most connections, whatever its user.
     pub fn evict_oldest_of_heaviest_address(&mut self) {
         if let Some(id) = heaviest_group(self.accounts.values(), ip).first().map(|account| account.id()) {
             self.evict(id);
@@ -77,8 +78,10 @@ impl OpenConnections {
         None
     }
 
-    /// Returns the newest connection of the user that has the most, so that its established
-    /// connections survive. Of that user's addresses, it chooses the one with the most.
+    /// Returns a connection of the user with the most connections.
+    ///
+    /// It comes from the IP address where that user has the most connections. It is the newest one
+    /// there, so that established connections survive.
     fn newest_of_heaviest_user(&self) -> Option<u64> {
         // The empty name stands for clients that need no authentication.
         let named = self.accounts.values().filter(|account| account.user().is_some_and(|user| !user.is_empty()));

@@ -1,4 +1,4 @@
-//! Resolves host names, so that a slow name server only delays a connection.
+//! Resolves host names. A slow name server should only delay a connection, not prevent it.
 //!
 //! A lookup can take longer than its caller waits: with glibc, a dead first name server costs 5 s.
 //! The lookup then finishes in the background, and its answer is cached. If the next lookup is also

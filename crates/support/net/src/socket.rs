@@ -38,7 +38,9 @@ pub struct Socket {
     pub write_timeout: Duration,
     /// Measures the peer's transfer rate.
     pub account: Account,
-    /// The heartbeat of the port that has accepted the socket. Reads fail once it has stopped.
+    /// The heartbeat of the accept loop that accepted this socket. It stops if the process is
+    /// paused for long. Reads then fail, because the requests in the socket may be stale (see
+    /// `pause.rs`).
     pub heartbeat: Option<Heartbeat>,
     /// The timer of the write timeout. It exists only while a write is blocked.
     stalled: Option<Pin<Box<Sleep>>>,
@@ -98,7 +100,8 @@ impl AsyncRead for Socket {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let filled = buffer.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(cx, buffer);
-        // The check follows the read, because a pause can begin between the two.
+        // The check follows the read, because a pause of the process could begin between an earlier
+        // check and the read.
         let now = Instant::now();
         if self.heartbeat.as_ref().is_some_and(|heartbeat| heartbeat.has_stopped(now)) {
             buffer.set_filled(filled);

@@ -32,7 +32,8 @@ const MEMBER_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct Tls {
     /// New connections use the latest value. An open connection fails if its CA is removed.
     pub credentials: watch::Receiver<Arc<MemberCredentials>>,
-    /// Whether ports with TLS also accept plain text, and members without TLS are dialed.
+    /// Whether ports with TLS also accept plain text, and whether this member connects to members
+    /// that have no TLS.
     pub allows_plain: bool,
     /// The hosts that the credentials accept in a peer's certificate.
     pub peer_names: Arc<PeerNames>,
@@ -40,7 +41,7 @@ pub struct Tls {
     pub verifies_peer_address: bool,
     /// The address from which this member connects to its peers. `None` leaves it to the system.
     pub peer_source: Option<IpAddr>,
-    /// Lengthens the waits for a peer. The log sets it from its election timeout.
+    /// Lengthens the timeouts for peers. The replicated log derives it from its election timeout.
     pub timeout_scale: TimeoutScale,
     pub plain: PlainConnections,
 }
@@ -117,7 +118,8 @@ impl Tls {
                     encrypted.watch_trust(credentials, Remote::Member);
                     return Ok(Connection::dialed(Secured(encrypted)));
                 }
-                // The kernel accepts connections for a frozen process. That is no fault of TLS.
+                // The kernel accepts connections for a frozen process. So a timeout is reported as
+                // a connection error, not as a TLS error.
                 Err(error) if error.kind() == io::ErrorKind::TimedOut => {
                     let why = "the port is open, but no response arrives; the process may be frozen, or the link \
                                may lose large packets";
