@@ -1,5 +1,5 @@
-//! Writes log lines to stderr, as text or JSON. `RUST_LOG` selects the lines, except those of the
-//! audit log.
+//! Writes log lines to stderr, as text or JSON. `RUST_LOG` filters the lines, but cannot turn off
+//! the audit log.
 //!
 //! Logging never blocks on stderr, which may be a terminal after Ctrl-S or a stalled log collector.
 //! A background thread writes the lines. When its queue is full, new lines are dropped and counted.
@@ -56,7 +56,8 @@ pub fn init(format: LogFormat, level: Level) -> Result<(), String> {
 
 /// Stops logging: flushes the queue, then writes `last`, which may be empty. Blocks for up to 1 s.
 pub fn finish(last: &str) {
-    // Dropping the guard needs the timeout, too: it prints to stdout if the queue is full.
+    // Drop the guard under the timeout, too. If the queue is full, the guard prints to stdout,
+    // which may also block.
     write_after(|| *WORKER.lock() = None, last);
 }
 

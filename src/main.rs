@@ -42,7 +42,8 @@ fn main() -> ExitCode {
 /// immediately.
 fn run(config: Config, notices: Vec<DeferredLogLine>) -> Result<(), Error> {
     daemon::set_up_process(&config)?;
-    // Signals have their own thread, so that they work whatever the member waits for.
+    // Signals have their own thread, so that they are handled even if the member's threads are
+    // blocked.
     let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("signals").enable_all().build();
     runtime.map_err(Error::Runtime)?.block_on(serve(config, notices))
 }
@@ -58,7 +59,7 @@ async fn serve(config: Config, notices: Vec<DeferredLogLine>) -> Result<(), Erro
     let mut hangups = signal(SignalKind::hangup()).map_err(Error::Runtime)?;
     daemon::log_notices(notices);
 
-    // The settings of the file are already in the other fields.
+    // Clear `file`, because the settings from that file are already in the other fields.
     let config = Config { owns_process: true, file: None, ..config };
     let server = tokio::select! {
         server = Server::start(config.clone()) => server?,

@@ -9,13 +9,15 @@ use tracing::{info, warn};
 
 use crate::{Config, Server};
 
-/// These are etcd's words. Start scripts and test harnesses wait for them.
+/// The message that etcd logs when it is ready. Start scripts and test harnesses wait for this
+/// exact text.
 const READY: &str = "ready to serve client requests";
 
 /// How long a member waits for its first leader before it explains the wait.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Logs a line once the member is ready, and a warning before it if the cluster has no leader.
+/// Logs a line once the member is ready. Before that, warns if the cluster is slow to elect a
+/// leader.
 pub async fn log(server: &Server, config: &Config) -> Infallible {
     let mut leadership = server.watch_leadership();
     if timeout(LEADER_TIMEOUT, leadership.wait_for(|leadership| leadership.leader.is_some())).await.is_err() {

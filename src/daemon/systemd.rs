@@ -14,8 +14,8 @@ use tracing::warn;
 
 use crate::Server;
 
-/// The longest wait before `READY=1`. Invalid settings and port conflicts show earlier, and so fail
-/// `systemctl start`.
+/// The longest wait before `READY=1`. Invalid settings and port conflicts stop the process within
+/// this time, so they still make `systemctl start` fail.
 const READY_DELAY_MAX: Duration = Duration::from_secs(2);
 
 /// Reports readiness if the start takes long. Drop the future once the member has started.

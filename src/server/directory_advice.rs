@@ -1,7 +1,7 @@
 //! Keeps an operator who follows an error's advice from ending up with an empty store.
 //!
-//! The log library words that advice, but knows neither that the default data directory depends on
-//! the flags, nor that `raftkv etcd` keeps its store in a subdirectory.
+//! That advice comes from the replicated log's library, which knows neither that the default data
+//! directory depends on the flags, nor that `raftkv etcd` keeps its store in a subdirectory.
 
 use std::path::{Path, PathBuf};
 
@@ -22,7 +22,8 @@ pub(super) struct DirectoryChoice {
 }
 
 impl DirectoryChoice {
-    /// Chooses the directory. Warns if a single member bootstraps beside an earlier one's data.
+    /// Chooses the directory. Warns if a single member would start with an empty store, although
+    /// the usual default directory holds the data of an earlier start.
     pub fn new(config: &Config) -> Self {
         let data_dir = config.data_dir();
         let is_default = config.data_dir.is_none();
@@ -37,7 +38,7 @@ impl DirectoryChoice {
         DirectoryChoice { data_dir, is_default, is_drop_in: config.etcd.drop_in.is_some() }
     }
 
-    /// Completes the advice in an error, if necessary.
+    /// Adds advice about the data directory to an error, if the error needs it.
     pub fn explain(&self, mut error: Error) -> Error {
         // Only the files themselves show whether a disaster recovery would help.
         if is_corruption(&error)

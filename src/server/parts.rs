@@ -66,7 +66,8 @@ impl Parts {
         }
         self.log.stop();
         self.log.ended().await?;
-        // The store is final now, and the leadership transfer is over.
+        // The backups stop last, so that they can archive the last writes. The store no longer
+        // changes now, and the leadership transfer is over.
         self.backups.as_mut().await;
         Ok(())
     }
