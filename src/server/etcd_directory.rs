@@ -89,7 +89,8 @@ impl UsableDirectory {
         Ok(nested)
     }
 
-    /// Records that the log has opened a store, and warns if etcd's runbooks would miss it.
+    /// Records that the directory has a store, once the log has opened it. Warns if `raftkv etcd`
+    /// uses a flat store, because etcd's runbooks act only on `member`.
     pub fn record_store(&self) -> Result<(), StartError> {
         if self.layout == DirectoryLayout::Flat {
             if !self.is_drop_in {
@@ -97,8 +98,9 @@ impl UsableDirectory {
             }
             let member = quote(&self.path.join(MEMBER));
             let nested = quote(&nested_store(&self.path));
-            // The command also creates `member/wal`, which shows that there has been a store. A
-            // copy taken before the next start then never bootstraps an empty store.
+            // The shell command in this warning also creates `member/wal`, which shows that there
+            // has been a store. A copy of `member` taken before the next start has no data yet, and
+            // `wal` keeps a member from bootstrapping an empty store from that copy.
             warn!(
                 "this data directory has the layout of 0.3, so copying or deleting {member} does not affect the \
                  store. To convert it, stop this member, run `rm {member} && mkdir -p \

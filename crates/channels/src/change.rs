@@ -19,7 +19,8 @@ use crate::Rejection;
 pub enum ClusterChange {
     /// Adds a learner, which becomes a voter when it has caught up.
     ///
-    /// If a member with this ID exists, its URLs are changed. `Handle::add_member` fails instead.
+    /// If a member with this ID exists, this changes its URLs. `Handle::add_member` checks for that
+    /// case first, and fails with `Conflict::IdInUse`.
     Add(Member),
     /// Records the URLs at which an existing member already listens. The log may still list another
     /// member at those URLs, because machines can swap their addresses.

@@ -60,8 +60,9 @@ pub async fn http(
     // A browser sends `Origin` with every POST, so this call cannot come from a web page.
     let is_library_call = gateway_call.is_some() && method == Method::POST && !headers.contains_key(ORIGIN);
     let accepts_any_host = is_library_call || rest::is_probe(uri.path());
-    // A browser's `Host` is checked on any address, because a published container port forwards
-    // local connections to an address that is not loopback.
+    // The `Host` check stops DNS rebinding, by which a web page reaches a member on the user's
+    // machine. It applies to loopback connections, and to browsers on any address: through a
+    // published container port, a local browser arrives at an address that is not loopback.
     let check_host = !accepts_any_host && (client.is_local || is_from_browser(&headers));
     let mut checked = check_head(client, &headers, &uri, check_host);
 
@@ -74,7 +75,8 @@ pub async fn http(
         checked = Err(ApiError::connection_rejected(ConnectionRejection::TooManyConnections));
     }
     let request_headers = Headers::take(&method, &mut headers);
-    // The gateway has no preconditions, and must not ignore one.
+    // etcd's JSON gateway supports no conditional headers such as `If-Match`. Reject them, so that
+    // they are not silently ignored.
     if gateway_call.is_some()
         && checked.is_ok()
         && let Err(rejection) = request_headers.reject_unused()

@@ -1,6 +1,9 @@
-//! Lists the backups and archive files in a target as a stream, with the files of one hour in
-//! memory. [`TargetScan::list`] summarizes them as [`FileRun`]s, which are runs of consecutive
-//! archive files.
+//! Lists the backups and archive files in a *target*, which is a directory or an S3 prefix.
+//!
+//! A scan streams the file names, and holds only one hour of them in memory at a time.
+//! [`TargetScan::list`] summarizes them as [`FileRun`]s, which are runs of consecutive archive
+//! files. Hashes link the files: each archive file is named after the hashes at its start and its
+//! end.
 //!
 //! A path starts with the cluster ID and the time. So the files of one cluster from some hour on
 //! form a contiguous range of paths, and the target can list that range without the older files.
@@ -76,8 +79,8 @@ impl<'a> TargetScan<'a> {
         self.list_split(&[], select).await
     }
 
-    /// Like [`TargetScan::list`], but ends a run at each of these hashes, so that the caller can
-    /// find the hashes in the listing. A listing omits the hashes inside a run.
+    /// Like [`TargetScan::list`], but also ends a run at each of `hashes`. A listing has only the
+    /// hashes at the ends of each run, so the caller could not find them otherwise.
     pub(crate) async fn list_split(
         self,
         hashes: &[Hash],

@@ -22,7 +22,8 @@ pub static X_ERROR_CODE: HeaderName = HeaderName::from_static("x-error-code");
 #[derive(Debug, Default)]
 pub struct ApiError {
     pub status: StatusCode,
-    /// The text, without its final newline. Only the usage at `/` has more than one line.
+    /// The text, without its final newline. It is one line, except for the usage text that is
+    /// served at `/`.
     pub reason: Cow<'static, str>,
     /// Overrides the error code that the status implies.
     code: Option<&'static str>,
@@ -62,7 +63,8 @@ impl ApiError {
         ApiError { header: Some(header), ..self }
     }
 
-    /// Adds the user and the missing permission to a denial by the session `kv`.
+    /// If the store has denied the request, adds the user and the missing permission to the
+    /// message. `kv` is the session that made the request.
     pub fn explain_denial(self, kv: Session<'_>) -> Self {
         let Some(denial) = self.denial else { return self };
         ApiError { reason: self.reason.replace(&denial.to_string(), &kv.explain(denial)).into(), ..self }
@@ -130,8 +132,8 @@ impl ApiError {
         }
     }
 
-    /// The request was served, but its response exceeds the memory budget. The connection is
-    /// evicted, so the client never sees this error.
+    /// The request was served, but its response exceeds the memory budget. The budget evicts the
+    /// connection, which closes it, so the client never sees this error.
     pub fn evicted() -> Self {
         ApiError::new(
             StatusCode::GATEWAY_TIMEOUT,

@@ -16,7 +16,10 @@
 //!   address.
 //! - A member with a corrupt or outdated directory *heals*: it sets its files aside, and joins
 //!   under a new ID.
-//! - A *replaced* member has lost its place to an empty directory at its address, and may rejoin.
+//! - A member is *replaced* when a process with an empty directory joins at its address. Its
+//!   machine may rejoin under a new ID.
+//! - A member has *listened* once its peer port has been open long enough for an existing cluster
+//!   to dial it.
 //! - `format` is the newest command format that this version can apply.
 
 use raftkv_channels::Conflict;
@@ -174,8 +177,9 @@ impl Startup {
         Ok(())
     }
 
-    /// Checks that a single-member cluster can grow: no seed may belong to another cluster. Empty
-    /// seeds will join this member, but this member has data and cannot join theirs.
+    /// Checks that a single-member cluster can grow: no seed may belong to another cluster. A seed
+    /// with an empty directory will join this member. But this member has data, so it cannot join a
+    /// seed's cluster.
     pub(super) fn check_growth(&self, own: &ClusterView, survey: &Survey) -> Result<(), StartError> {
         let seeds = self.seeds();
         match survey.views().find(|(url, view)| seeds.contains(url) && !own.is_same_cluster(view)) {
@@ -427,8 +431,9 @@ impl Startup {
             });
         };
 
-        // The leader replaces only a member at the requested URLs. So request the predecessor's
-        // URLs if they differ. Once the new member runs, it moves to its own.
+        // The leader replaces a member only if the join request names that member's URLs. So
+        // request the predecessor's URLs if they differ from this member's. Once the new member
+        // runs, it moves to its own URLs.
         let urls = if predecessor.is_at(&own.urls) { own.urls.clone() } else { predecessor.urls.clone() };
         let id = predecessor.id;
         if has_run_with_other_directory(id, directory_id, &views) {

@@ -1,9 +1,9 @@
 //! Tracks the entries that were dropped from memory, but that a leader can still read from its WAL.
 //!
-//! Entries are dropped from memory in *batches*, whose entries all have the same term. For each
-//! batch, only the term, the size and the log hashes at both ends stay in memory, because raft and
-//! flow control cannot wait for them. The entries themselves are *fetched* in the background. One
-//! fetch covers one batch, or several small batches.
+//! Entries are dropped from memory in *batches*, whose entries all have the same term. Raft and
+//! flow control cannot wait for the disk, so each batch keeps its term, its size and the log hashes
+//! at both ends in memory. A *log hash* covers all entries up to an index. The entries themselves
+//! are *fetched* in the background. One fetch covers one batch, or several small batches.
 //!
 //! For example, a follower needs entry 120, of the batch from 101 to 150. Raft is told that the
 //! entries are temporarily unavailable, and sends nothing. The node fetches the batch, raft's next
@@ -103,8 +103,11 @@ impl DiskLog {
         }
     }
 
-    /// Adds `offset` to all log hashes. Call it only while no fetched batch is cached, because the
-    /// hashes of fetched entries are not shifted.
+    /// Adds `offset` to all log hashes. At startup, the true hashes are known only once the
+    /// snapshot is loaded. A log hash is a sum, so one offset corrects them all.
+    ///
+    /// Call this only while no fetched batch is cached, because the hashes of fetched entries are
+    /// not shifted.
     pub fn shift_hashes(&mut self, offset: u64) {
         for batch in &mut self.batches {
             batch.previous_hash = batch.previous_hash.wrapping_add(offset);

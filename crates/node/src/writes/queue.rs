@@ -1,6 +1,7 @@
-//! Holds the writes of one class until the window has room for them.
+//! Queues writes until the *window*, the limit on the bytes in flight, has room for them.
 //!
-//! These writes are in no log, so a member can reject them as not applied.
+//! Each `Class` of writes, such as small or large ones, has its own queues. A queued write is in no
+//! log yet, so a member can still reject it as not applied.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -17,9 +18,9 @@ use crate::formats::forward::{Admission, Forward};
 /// The queued writes of this member's clients, oldest first. Each write counts toward its client's
 /// memory limit, which bounds the size of the queue.
 ///
-/// These writes get their request IDs only on admission. A write may be overtaken by many others
-/// while it is queued, and members skip a write as a duplicate once too many writes with higher IDs
-/// have been applied.
+/// A write gets its request ID only when it is admitted to the window, because many others may
+/// overtake it while it is queued. With an earlier ID, it could be mistaken for a duplicate:
+/// members skip a write once too many writes with higher IDs have been applied.
 pub struct OwnQueue<A> {
     writes: VecDeque<OwnWrite<A>>,
     bytes: usize,
@@ -50,8 +51,8 @@ impl<A> OwnQueue<A> {
         self.writes.pop_front_if(condition).inspect(|write| self.bytes -= write.command.len())
     }
 
-    /// Drops the writes whose clients no longer wait for a result. The memory of such a write
-    /// counts toward no client's limit.
+    /// Drops the writes whose clients no longer wait for a result. Such a write no longer counts
+    /// toward a client's memory limit, so nothing else bounds its memory.
     pub fn drop_abandoned(&mut self) {
         self.writes.retain(|write| {
             let is_abandoned = write.reply.is_closed();

@@ -85,7 +85,8 @@ impl Member {
 pub enum LearnerReason {
     /// It stays a learner until an operator promotes it.
     AwaitsOperator,
-    /// It replaces a voter that has lost its data, so its settings count like a voter's.
+    /// It replaces a voter that has lost its data. Its values for the shared settings already
+    /// affect the cluster, which otherwise only a voter's values do.
     ReplacesVoter,
 }
 
@@ -95,19 +96,20 @@ pub enum LearnerReason {
 pub struct ReplacedMember {
     /// Its ID and its last URLs.
     pub member: Member,
-    /// Its directory ID, if the log had one.
+    /// The ID of its data directory, if the log had recorded one.
     pub directory_id: Option<u64>,
 }
 
-/// A summary of a replaced member's log. That member exchanges no raft messages, so a peer uses the
-/// summary to compare the two logs.
+/// A summary of the log of a member that has been replaced. Such a member no longer exchanges raft
+/// messages, so a peer uses the summary to check whether that log contradicts its own.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogSummary {
     /// The index of the last entry that the member has applied to its membership.
     pub applied: u64,
     /// The hash of the log through that entry.
     pub applied_hash: u64,
-    /// The log hash at the start of that entry's term, for a peer that has compacted the entry.
+    /// The hash of the log at the start of that entry's term. A peer that has compacted the entry
+    /// compares this hash instead.
     pub applied_term_hash: u64,
     /// The index of the last entry. It may be committed without the member knowing that.
     pub last: u64,

@@ -221,7 +221,8 @@ impl AsyncRead for Records {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let space = buffer.remaining();
         if self.ahead.is_empty() && self.is_busy {
-            // If this read has to wait, the next one need not allocate a buffer.
+            // Clear the flag first. If the socket has no data, `ready!` returns early, and the next
+            // poll then does not allocate another bulk buffer.
             self.is_busy = false;
             let mut bulk = BytesMut::with_capacity(BULK_READ_BYTES);
             let read_bytes = ready!(poll_read_buf(Pin::new(&mut self.socket), cx, &mut bulk))?;

@@ -130,8 +130,9 @@ impl LastErrors {
     /// fix.
     ///
     /// If an earlier attempt may have been applied, the outcome usually stays unknown. For example,
-    /// a retry of "delete this user" fails precisely because the first attempt succeeded. Or the
-    /// first attempt reached a member with higher limits.
+    /// a retry of "delete this user" fails precisely because the first attempt succeeded. Or one
+    /// member rejects the retry as too large, but the first attempt reached a member with higher
+    /// limits.
     pub fn after_final_error(self, request: &ClientRequest, error: Error) -> Error {
         let Some(unknown) = self.unknown else { return error };
         // These errors come from the store, which gives the same result to all attempts that share

@@ -3,6 +3,9 @@
 //! Between backups, the [`Archiver`] uploads the store's journal of changes as a chain of archive
 //! files. A [gap](crate::Gap) opens when changes or files are lost. No later moment can be restored
 //! until a full backup closes the gap.
+//!
+//! Each file belongs to a *timeline*. As in PostgreSQL, a cluster starts a new timeline when it is
+//! cloned or rolled back, so that its files never mix with the original's.
 
 use std::io;
 use std::time::Duration;
@@ -29,7 +32,8 @@ use crate::writing::retention::BackupReceipt;
 use crate::writing::status::WrittenFile;
 use crate::{Error, LeaderError, ListedFile, RestorePoint, TargetScan};
 
-/// The delay after a failure or a gap doubles between these, up to a quarter of the interval.
+/// The bounds of the retry delay, which doubles with each failure or gap. A quarter of the backup
+/// interval also caps the delay.
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
 
@@ -115,7 +119,8 @@ impl FullBackups<'_> {
         leader.confirm().await?;
         self.discard_unfinished(target, &listing).await?;
 
-        // The newest backup is usable if this cluster took it, and its chain reaches the journal.
+        // The newest backup is usable if this cluster took it, and if it and its archive files
+        // reach the point where the journal starts.
         let newest = listing.scheduled_backups().rfind(|name| name.timeline == record.timeline.id);
         let usable = newest.filter(|name| record.last_backup() == Some(*name) && listing.leads_to(&[*name], archived));
         let reused = match usable {
@@ -238,8 +243,8 @@ impl FullBackups<'_> {
         Ok(success)
     }
 
-    /// Takes a snapshot of the store, and ends an archive file exactly there. The next archive file
-    /// then continues both the backup and that file.
+    /// Takes a snapshot of the store, and ends an archive file exactly there. A restore can then
+    /// reach the next archive file either from the new backup or along the old chain.
     async fn snapshot(&self, target: &Target) -> Result<PendingBackup, Error> {
         let leader = self.leader;
         let source = &leader.scheduler.source;

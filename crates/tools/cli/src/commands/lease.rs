@@ -79,7 +79,8 @@ impl ClientCommand for CommandGroup<LeaseCommand> {
 /// wrong.
 async fn renew_until_ended(client: &Client, id: u64) -> Error {
     loop {
-        // Each `keep_alive` begins with an ordinary request, which warns of the outage.
+        // Each `keep_alive` begins with an ordinary request, whose retries print a warning. So the
+        // user learns of an outage, although the later renewals retry silently.
         let error = match client.keep_alive(id).await {
             Ok(lost) => lost.await,
             Err(error) => error,

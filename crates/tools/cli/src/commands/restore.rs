@@ -53,7 +53,8 @@ Examples:
 /// Returns what the operator does after a restore or a recovery. It assumes that the other members'
 /// directories have the same layout as this one.
 ///
-/// With etcd's flags, a machine may list only itself, and would bootstrap in an empty directory.
+/// In etcd's layout, the steps leave a trace of the old store behind. With etcd's flags, a machine
+/// may list only itself, so it would bootstrap a new cluster in an empty directory.
 pub fn next_steps(data_dir: &Path) -> String {
     let member = data_dir.join(MEMBER);
     let preparation = if member.is_file() {
@@ -140,8 +141,8 @@ impl Restore {
         let target = self.target()?;
 
         // After a failed restore, a member must not bootstrap an empty cluster in the directory. So
-        // the mark of an unfinished restore is set before the source is read, with two exceptions
-        // for a migration from etcd, which may have to keep using the directory:
+        // the directory is marked as an unfinished restore before the source is read. There are two
+        // exceptions, because etcd may have to keep using the directory if a migration fails:
         // - The directory holds only etcd's data, beside which no member bootstraps.
         // - The source is a local snapshot of etcd, which is checked before anything is written.
         let has_no_store = matches!(raftkv_log::owner(&target), Ok(None));
@@ -164,13 +165,15 @@ impl Restore {
             self.restore_etcd(source, &target, own)?
         } else {
             if has_only_etcd_data {
-                // `restore_backup` sets the mark even if the file is missing or corrupt.
+                // Verify the file first. `restore_backup` would mark etcd's directory as an
+                // unfinished restore even if the file is missing or corrupt.
                 restore::verify_backup(source.path()).map_err(|error| CommandError::Failed(source.explain(&error)))?;
             }
             self.restore_backup(&chain, &target, own)?
         };
 
-        // The other members keep the layout of 0.3, which this one is about to leave.
+        // `replace_member` converts a directory from the layout of version 0.3, where `member` is a
+        // plain file. The other members still have that layout, so choose their steps first.
         let steps_for_old_layout = member.is_file().then(|| next_steps(&self.data_dir));
         if is_etcd_snapshot || member.exists() {
             self.replace_member().map_err(|error| {
