@@ -6,10 +6,10 @@
 //! address from which member 3 has connected, and member 2 dials that address with the port of
 //! member 3's URL.
 //!
-//! Such an address is only a *hint*. A member tries hints after the peer's URLs have failed, and
-//! does so in a separate task, so that a wrong hint delays nothing. A connection to a hinted
-//! address must pass the same certificate and identity checks as any other. A failure at a hinted
-//! address is not reported.
+//! Such an address is only a *hint*. A member tries hints and the peer's URLs at the same time, in
+//! separate tasks, so that neither a wrong hint nor a stale name delays the other. A connection to
+//! a hinted address must pass the same certificate and identity checks as any other. A failure at a
+//! hinted address is not reported.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -35,13 +35,13 @@ use crate::state::shared::Shared;
 /// an attempt immediately.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Tries the hinted addresses while the peer's URLs fail, until this task is cancelled.
+/// Tries the hinted addresses while the peer's stream is closed, until this task is cancelled.
 ///
 /// A successful connection goes into the peer's `hinted_slot`, where the task that opens the stream
 /// picks it up.
 pub async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
     loop {
-        peer.until_urls_fail().await;
+        peer.until_disconnected().await;
         let changed = shared.address_hints.changed();
         let attempt = async {
             if let Some(connection) = connect(&shared, &peer).await {

@@ -75,9 +75,8 @@ pub struct Peer {
     /// Cancelled when the peer is removed. Stops its tasks.
     pub stop: CancellationToken,
     address: Mutex<Address>,
-    /// Whether the stream is closed, and the last attempt to open it did not reach the peer at any
-    /// of its URLs. The `hints` task tries other addresses while this is true.
-    urls_fail: watch::Sender<bool>,
+    /// Whether the peer's stream is open. The `hints` task tries other addresses while it is not.
+    has_route: watch::Sender<bool>,
     received: Mutex<ReceivedFrames>,
     /// Cancelled and replaced when a handshake shows that the peer has restarted.
     restarted: Mutex<CancellationToken>,
@@ -192,7 +191,7 @@ impl Peer {
                 connections: stop.child_token(),
             }),
             stop,
-            urls_fail: watch::Sender::new(false),
+            has_route: watch::Sender::new(false),
             received: Mutex::new(ReceivedFrames::new(NO_INCARNATION)),
             restarted: Mutex::default(),
             cluster_id: Mutex::default(),
@@ -332,21 +331,15 @@ impl Peer {
         // the stream.
         self.idle.lock().clear();
         drop(self.hinted_slot.take());
-        self.set_urls_fail(false);
+        self.has_route.send_replace(route.is_some());
         if route.is_none() {
             drop(self.reverse_slot.take());
         }
     }
 
-    /// Records whether an attempt to open the stream has failed to find the peer at its URLs.
-    pub fn set_urls_fail(&self, fail: bool) {
-        self.urls_fail.send_replace(fail);
-    }
-
-    /// Waits until the stream is closed, and an attempt to open it has failed at all of the peer's
-    /// URLs.
-    pub async fn until_urls_fail(&self) {
-        self.urls_fail.subscribe().wait_for(|fail| *fail).await.expect("this value has the sender");
+    /// Waits until the peer's stream is closed.
+    pub async fn until_disconnected(&self) {
+        self.has_route.subscribe().wait_for(|has_route| !has_route).await.expect("this value has the sender");
     }
 
     /// Returns whether a request may open a connection now.

@@ -119,7 +119,6 @@ async fn connect_and_read(shared: &Shared, peer: &Peer) -> Ended {
         Ended::Rejected(rejection) => rejection.is_from_peer(),
         Ended::NotOpened(_) | Ended::Starting(_) | Ended::TlsFailed(_) | Ended::ConnectionRefused(_) => false,
     };
-    peer.set_urls_fail(!has_reached_peer);
     if has_reached_peer {
         return ended;
     }
