@@ -276,6 +276,8 @@ pub struct Config {
     pub election_ticks: usize,
 
     /// How long a request may wait for a leader and for its commit
+    ///
+    /// Even with a longer timeout, a write that has reached no log after 30s is rejected.
     #[arg(long, value_name = "TIME", default_value = "5s", help_heading = "Timing")]
     #[arg(value_parser = duration(ranges::REQUEST_TIMEOUT))]
     pub request_timeout: Duration,

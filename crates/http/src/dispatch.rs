@@ -17,7 +17,7 @@ use raftkv_front_end::http::credentials::Authorization;
 use raftkv_front_end::http::error::ApiError;
 use raftkv_front_end::http::origin::{OriginError, is_from_browser};
 use raftkv_front_end::http::request_body::{RequestBody, Upload};
-use raftkv_front_end::http::response::{BEARER_CHALLENGE, HttpResponse, ResponseBuilder};
+use raftkv_front_end::http::response::{BEARER_CHALLENGE, CLOSE, HttpResponse, ResponseBuilder};
 use raftkv_front_end::metrics::{Operation, ProtocolLabel, RequestLabel, Subject};
 use raftkv_net::ConnectionRejection;
 use raftkv_store::KEY_BYTES_MAX;
@@ -84,6 +84,7 @@ pub async fn http(
         checked = Err(rejection);
     }
 
+    let is_idempotent = request_headers.is_idempotent();
     let is_from_javascript = headers.contains_key(&X_REQUESTED_WITH);
     let authorization = match gateway_call {
         Some(_) => Authorization::of_gateway(&mut headers),
@@ -118,6 +119,12 @@ pub async fn http(
 
     if is_from_javascript {
         avoid_login_prompt(&mut response);
+    }
+    // The client may now retry this write at another member, along with the writes that it has
+    // pipelined behind it. A member cannot tell how long those have waited in the socket, so they
+    // could outlive the stored results of their retries. Closing the connection discards them.
+    if is_idempotent && matches!(response.status(), StatusCode::SERVICE_UNAVAILABLE | StatusCode::GATEWAY_TIMEOUT) {
+        response.headers_mut().insert(CONNECTION, CLOSE);
     }
     measurement.conclude(rest::outcome(measurement.label.operation, response.status()));
     drop(measurement);
@@ -160,7 +167,7 @@ async fn finish_body(
         body::read_rest(&client.api, method, body).await;
     }
     if closes_connection {
-        // The body is malformed.
+        // The body is malformed, or pipelined requests may follow it.
         return true;
     }
     if body.is_end_stream() {

@@ -258,6 +258,27 @@ async fn slow_body_counts_toward_the_age_of_a_write() {
     }
 }
 
+/// On a member that is cut off, each write waits for the request timeout. The last write of a
+/// pipeline could then be applied minutes after its client has retried it elsewhere.
+#[tokio::test]
+async fn failed_idempotent_write_ends_its_pipeline() {
+    let server = Server::start().await;
+    let write = |header| format!("PUT /k HTTP/1.1\r\nhost: localhost\r\n{header}\r\ncontent-length: 1\r\n\r\nv");
+    let mut client = server.client().await;
+    assert!(!client.ask(write("idempotency-key: a")).await.closes());
+
+    for (failure, status) in [(Failure::Rejected(Rejection::NoLeader), 503), (Failure::Unknown, 504)] {
+        server.mode.send_replace(Mode::Reject(failure));
+        let mut client = server.client().await;
+        client.send(["x: y", "idempotency-key: b", "idempotency-key: c"].map(write).concat()).await;
+        for closes in [false, true] {
+            let response = client.receive().await;
+            assert_eq!((response.status, response.closes()), (status, closes));
+        }
+        client.closed().await;
+    }
+}
+
 #[tokio::test]
 async fn slow_body_gets_408() {
     let gap = Limits { body_idle_timeout: Duration::from_millis(30), ..Limits::default() };
