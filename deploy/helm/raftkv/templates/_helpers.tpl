@@ -65,6 +65,11 @@ resources:
     storage: {{ .Values.persistence.size }}
 {{- end }}
 
+{{/* The values that a StatefulSet cannot change, as JSON. A null storage class equals an empty one. */}}
+{{- define "raftkv.persistence" -}}
+{{- dict "size" .Values.persistence.size "storageClass" (.Values.persistence.storageClass | default "") | toJson }}
+{{- end }}
+
 {{/*
 The item of `args` for a flag and its value. Null and an empty list leave the flag unset, so
 values.schema.json rejects them for a protective flag.

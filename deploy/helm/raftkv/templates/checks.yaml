@@ -22,7 +22,7 @@
 
 {{- /* Kubernetes would reject only the StatefulSet, after Helm has changed the disruption budget. */}}
 {{- with dig "metadata" "annotations" "raftkv/persistence" "" $statefulSet }}
-{{- if ne . (toJson $.Values.persistence) }}
+{{- if ne . (include "raftkv.persistence" $) }}
 {{- fail (printf "a StatefulSet cannot change its volumes, so persistence must stay %s. To start over with other volumes, see \"Correct wrong values\" in docs/kubernetes.md" .) }}
 {{- end }}
 {{- end }}

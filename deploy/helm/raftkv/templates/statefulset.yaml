@@ -5,7 +5,7 @@ metadata:
   name: {{ $name }}
   labels: {{- include "raftkv.labels" . | nindent 4 }}
   annotations:
-    raftkv/persistence: {{ toJson .Values.persistence | quote }}
+    raftkv/persistence: {{ include "raftkv.persistence" . | quote }}
 spec:
   replicas: {{ if or .Values.restore.fromBackup .Values.restore.fromVolume }}0{{ else }}{{ .Values.replicaCount }}{{ end }}
   serviceName: {{ $name }}-peers
