@@ -365,11 +365,11 @@ impl<'a> Evidence<'a> {
             REPAIR_LINKS.to_owned()
         } else if has_quorum {
             format!(
-                "read its log, and start it, or check for a broken or saturated link. If it is gone for good, run \
-                 `raftkv member remove {id}`"
+                "if it is not running, read its log and start it. Otherwise check for a broken or saturated link. If \
+                 it is gone for good, run `raftkv member remove {id}`"
             )
         } else {
-            "start it, or repair the network, which may be broken or saturated".to_owned()
+            "start it if it is not running. Otherwise repair the network, which may be broken or saturated".to_owned()
         };
         if !member.is_running || error.is_none() {
             let state = if member.is_running { "is running, but " } else { "" };
