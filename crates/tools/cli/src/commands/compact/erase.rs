@@ -156,6 +156,7 @@ async fn reach(
     members: &[Member],
     cluster_id: &str,
 ) -> Result<ReachedMember, String> {
+    let is_advertised = |url: &String| members.iter().any(|listed| listed.client_urls.contains(url));
     let other_endpoints = client.endpoints().iter().filter(|url| !member.client_urls.contains(url));
     let mut urls = Vec::from_iter(member.client_urls.iter().chain(other_endpoints));
     urls.sort_by_key(|url| members.iter().filter(|other| other.client_urls.contains(url)).count() > 1);
@@ -175,6 +176,8 @@ async fn reach(
                 reasons.push(format!("{url} leads to member {}", reached.id()));
             }
             Ok(_) => {}
+            // The failure of another member's URL is reported for that member.
+            Err(_) if is_advertised(url) && !member.client_urls.contains(url) => {}
             Err(error) => reasons.push(error.to_string().trim_start_matches("not read: ").to_owned()),
         }
     }

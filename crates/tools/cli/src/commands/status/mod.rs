@@ -35,7 +35,7 @@ const COLUMNS: &[&str] = &["id", "name", "role", "health", "term", "applied", "v
 ///
 /// On stderr, it reports why an endpoint waits to start, each endpoint's memory breakdown, how far back
 /// the history goes, what the backups can restore, and the cluster-wide settings. It also lists corruption
-/// that was repaired in the last day, leftover data files, and members that are not upgraded yet.
+/// that was repaired in the last day, each endpoint's leftover data files, and members that are not upgraded yet.
 #[derive(Debug, Args)]
 pub struct ShowStatus {
     #[arg(skip)]

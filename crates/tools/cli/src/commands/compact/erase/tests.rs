@@ -121,6 +121,17 @@ async fn member_of_another_cluster_is_not_erased() {
 }
 
 #[tokio::test]
+async fn each_unreachable_member_has_its_own_reason() {
+    let members = cluster().await;
+    let urls = members.each_ref().map(|member| member.listed.client_urls[0].clone());
+    let listed = members.each_ref().map(|member| member.listed.clone());
+    members.iter().for_each(|member| member.bodies.lock().unwrap().clear());
+    let client = Client::new(&urls.join(",")).unwrap();
+    let error = reach(&client, &listed[0], &listed, CLUSTER_ID).await.err().unwrap();
+    assert_eq!(error.matches("; ").count(), 1, "one reason, and then the advice: {error}");
+}
+
+#[tokio::test]
 async fn member_that_cannot_catch_up_fails_its_check() {
     let [one, mut two] = cluster().await;
     two.listed.health = Some("full_disk".to_owned());
