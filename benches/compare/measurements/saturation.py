@@ -31,7 +31,7 @@ METRICS = {
 
 def under_saturation(bench):
     """What still succeeds, and how fast, while writes fill a link or a disk."""
-    return under_faults(bench, ROWS, describe)
+    return under_faults(bench, ROWS, describe, bench.pairs)
 
 
 def row(title, fault, positions, load, value_bytes):

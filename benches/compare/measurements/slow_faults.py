@@ -100,16 +100,16 @@ starting = threading.Lock()
 
 def under_slow_faults(bench):
     """Failed requests, latency and lost locks of a light load, while disks, links or CPUs are slow."""
-    return under_faults(bench, ROWS, describe)
+    return under_faults(bench, ROWS, describe, bench.long_pairs)
 
 
-def under_faults(bench, rows, describe):
-    """Runs the rows that `--fault` selects, or all of them."""
+def under_faults(bench, rows, describe, pairs):
+    """Runs the rows that `--fault` selects, or all of them, `pairs` times for each system."""
     faults = [name for name in rows if not bench.faults or name in bench.faults]
     if not faults:
         raise Failed(f"--fault names none of its rows: use {', '.join(rows)}")
     build_go("clients")
-    runs = list(itertools.product(range(bench.long_pairs), faults, bench.systems))
+    runs = list(itertools.product(range(pairs), faults, bench.systems))
 
     def attempt(pair, fault, system):
         try:
@@ -127,7 +127,7 @@ def under_faults(bench, rows, describe):
             errors += f"\n{system.name}, {fault}: {outcome}"
         else:
             collect(results, system.name, outcome, fault)
-    text = f"\nThree members; runs of each system: {bench.long_pairs}; clusters at a time: {bench.jobs}. "
+    text = f"\nThree members; runs of each system: {pairs}; clusters at a time: {bench.jobs}. "
     text += describe(faults, results)
     if errors:
         raise Failed(f"{text}\nThese runs have no results:{errors}")
