@@ -99,7 +99,7 @@ impl Drop for Socket {
 impl AsyncRead for Socket {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let filled = buffer.filled().len();
-        let read = Pin::new(&mut self.stream).poll_read(cx, buffer);
+        ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
         // The check follows the read, because a pause of the process could begin between an earlier
         // check and the read.
         let now = Instant::now();
@@ -107,7 +107,6 @@ impl AsyncRead for Socket {
             buffer.set_filled(filled);
             return Poll::Ready(Err(io::Error::other("the connection is from before a long pause of this process")));
         }
-        ready!(read)?;
         let bytes = buffer.filled().len() - filled;
         if bytes > 0 {
             self.account.record_transfer(bytes);
