@@ -47,7 +47,6 @@ impl Erasure {
         let verdict = client.verdict().await?;
         for MemberVerdict { id, version, .. } in verdict.members {
             match version.as_deref() {
-                None | Some(env!("CARGO_PKG_VERSION")) => {}
                 Some(old) if old.starts_with("0.5.") => {
                     erasure.failures.push(format!("member {id} runs {old}; upgrade it"))
                 }
@@ -55,7 +54,7 @@ impl Erasure {
                     erasure.caveats +=
                         &format!("; member {id} runs {old} and does not report member.etcd, so check for it");
                 }
-                Some(_) => {}
+                _ => {}
             }
         }
         if !erasure.failures.is_empty() {

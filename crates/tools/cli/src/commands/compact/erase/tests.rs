@@ -56,6 +56,7 @@ async fn cluster() -> [FakeMember; 2] {
     server.ready().await.unwrap();
     let client = Client::new(&server.addresses().client_url).unwrap();
     let (status, listed) = (client.status().await.unwrap(), client.members().await.unwrap().remove(0));
+    let verdict = client.verdict().await.unwrap();
 
     let start = async |id: u64| {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -65,6 +66,7 @@ async fn cluster() -> [FakeMember; 2] {
         member.set("/status", json!(status));
         member.set_node_status("id", json!(id));
         member.set_node_status("cluster_id", json!(CLUSTER_ID));
+        member.set("/v1/verdict", json!(verdict));
         member.set("/v1/erase", json!({ "member": id, "remaining": [] }));
         tokio::spawn(FakeMember::serve(listener, member.bodies.clone()));
         member
@@ -138,4 +140,19 @@ async fn member_that_cannot_catch_up_fails_its_check() {
     assert_eq!(erase(&[&one, &two]).await, Ok(()));
     two.listed.health = Some("hung_disk".to_owned());
     assert_fails(erase(&[&one, &two]).await, "member 2 cannot catch up");
+}
+
+/// During a rolling upgrade, the command cannot see everything that an older member keeps.
+#[tokio::test]
+async fn older_member_fails_the_check_or_adds_a_caveat() {
+    let check = async |version: &str| {
+        let [one, _two] = cluster().await;
+        one.bodies.lock().unwrap().get_mut("/v1/verdict").unwrap()["members"][0]["version"] = json!(version);
+        let client = Client::new(&one.listed.client_urls[0]).unwrap();
+        Erasure::check(&client).await.map(|erasure| erasure.caveats).map_err(|error| error.to_string())
+    };
+    let (current, previous, older) = tokio::join!(check(env!("CARGO_PKG_VERSION")), check("0.6.0"), check("0.5.0"));
+    assert_eq!(current.unwrap(), "");
+    assert_eq!(previous.unwrap(), "; member 1 runs 0.6.0 and does not report member.etcd, so check for it");
+    assert_fails(older.map(drop), "nothing was compacted or erased: member 1 runs 0.5.0; upgrade it");
 }
