@@ -2,7 +2,7 @@
 //! process. It can lose power at any disk operation, be killed, be frozen, and start again.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -292,8 +292,8 @@ impl World {
         let _host = tracing::info_span!("host", id).entered();
         let (data_dir, clock) = (self.data_dir(id), self.wall_clock_micros(id));
         let joiner = self.hosts[&id].joiner;
-        let started = match data_dir.identity() {
-            Ok(Some(identity)) => data_dir.recover(identity, clock),
+        let started = match self.recover(id, &data_dir, clock) {
+            Ok(Some(opened)) => Ok(opened),
             Ok(None) if joiner => return self.join(id),
             Ok(None) => {
                 let initial_members: Vec<Member> =
@@ -304,6 +304,19 @@ impl World {
         };
         let members = started.as_ref().map_or(Vec::new(), |opened| opened.replay.members_in_log());
         self.run_opened(id, &data_dir, started, members);
+    }
+
+    /// Opens the log of an earlier start, if there is one. A first start that has failed before its
+    /// last file leaves an unused log, which this discards as the shipped startup does.
+    fn recover(&self, id: u64, data_dir: &DataDir, clock: u64) -> Result<Option<Opened<Store>>, StartError> {
+        let Some(identity) = data_dir.identity()? else { return Ok(None) };
+        let opened = data_dir.recover(identity, clock)?;
+        let is_complete = self.hosts[&id].disk.content(Path::new("/data/wal/identity")).is_some();
+        if is_complete || !opened.replay.is_fresh() {
+            return Ok(Some(opened));
+        }
+        data_dir.discard_unused_log(opened)?;
+        Ok(None)
     }
 
     /// Runs raft if the directory could be opened.
