@@ -9,7 +9,7 @@ use crate::harness::{Cluster, command, stdout_of};
 use crate::pages::root;
 use crate::shell::Shell;
 
-const RELEASES: [&str; 4] = ["0.3", "0.4", "0.5", "0.6"];
+const RELEASES: [&str; 5] = ["0.3", "0.4", "0.5", "0.6", "0.7"];
 
 /// Returns a member that is not started, with the recorded files of a release.
 fn unpack(release: &str) -> (Cluster, Shell) {
