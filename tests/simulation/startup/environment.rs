@@ -201,8 +201,12 @@ impl Environment for SimulatedEnvironment {
         send_back(world, to, self.host, response).await
     }
 
-    fn record_wait(&self, what: WaitsFor, _: &str) {
+    fn record_wait(&self, what: WaitsFor, reason: &str) {
         let (mut world, host) = (lock(&self.world), self.host);
+        // Clients get the reason in a 503, which tells them that their write was not applied.
+        if reason.contains("outcome unknown") {
+            world.oracle.fail(format!("host {host} would give its clients a wrong outcome: {reason}"));
+        }
         if world.host(host).starting.as_mut().expect("the startup runs").waits_for.replace(what) != Some(what) {
             count_row(row_of_wait(what));
         }

@@ -508,6 +508,8 @@ impl<'a, E: Environment> Opener<'a, E> {
                      unreachable"
                 )
             }
+            // Clients see the message, and must not take this outcome for that of their own write.
+            Ok(Err(ChangeFailure::Unknown)) => format!("the request to join through {url} has timed out"),
             Ok(Err(failure)) => format!("cannot join through {url} yet: {failure}"),
             Err(error) => error.to_string(),
         };
