@@ -164,7 +164,9 @@ pub(crate) enum RequestError {
     SnapshotNotStored,
     #[error("the peer is too busy, try again")]
     Busy,
-    #[error("timed out; the request may still take effect")]
+    /// The request may still take effect. The text does not say so, because a joining member quotes
+    /// it to clients whose own requests were not applied.
+    #[error("the peer has timed out")]
     Timeout,
 }
 
