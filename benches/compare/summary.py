@@ -232,11 +232,18 @@ def write_readme(records):
 
 
 def failure_rows(records):
-    """Returns the slow faults in which raftkv's failed writes and reads exceed those of etcd the most."""
+    """Returns the slow faults in which raftkv's failed writes and reads exceed those of etcd the most.
+
+    A fault counts only if every run of raftkv has more failures than every run of etcd."""
 
     def excess(row):
         ours, theirs = row.medians(records)
         return ours - theirs
+
+    def is_always_worse(row):
+        results = records[row.measurement]["results"]
+        ours, theirs = (results[system].get(row.key) for system in ("raftkv", "etcd"))
+        return ours and theirs and min(ours) > max(theirs)
 
     worst = []
     for kind in ("writes", "reads"):
@@ -245,8 +252,9 @@ def failure_rows(records):
             count = slow_faults.RATE * (fault.seconds + slow_faults.RECOVERY_SECONDS)
             title = f"Failed {kind} out of {count}: {fault.title[0].lower()}{fault.title[1:]}"
             rows.append(Row(title, "slow-faults", f"{name}-failed-{kind}", COST))
-        worst.append(max((row for row in rows if None not in row.medians(records)), key=excess))
-    return [row for row in worst if excess(row) > 0]
+        if worse := [row for row in rows if is_always_worse(row)]:
+            worst.append(max(worse, key=excess))
+    return worst
 
 
 def run_table(heading, rows, records):
