@@ -50,11 +50,14 @@ class Row(NamedTuple):
     unit: str = ""
     is_in_readme: bool = False
 
+    def runs(self, records):
+        """Returns the figures of each run, for raftkv and etcd. A system that has failed the task has none."""
+        results = records[self.measurement]["results"]
+        return [results[system].get(self.key) for system in ("raftkv", "etcd")]
+
     def medians(self, records):
         """Returns the figures of raftkv and etcd. A system that has failed the task has None."""
-        results = records[self.measurement]["results"]
-        runs = [results[system].get(self.key) for system in ("raftkv", "etcd")]
-        return [statistics.median(values) if values else None for values in runs]
+        return [statistics.median(values) if values else None for values in self.runs(records)]
 
     def lead(self, records):
         """Returns the factor by which raftkv is better than etcd."""
@@ -241,8 +244,7 @@ def failure_rows(records):
         return ours - theirs
 
     def is_always_worse(row):
-        results = records[row.measurement]["results"]
-        ours, theirs = (results[system].get(row.key) for system in ("raftkv", "etcd"))
+        ours, theirs = row.runs(records)
         return ours and theirs and min(ours) > max(theirs)
 
     worst = []
