@@ -4,6 +4,7 @@ use clap::Subcommand;
 use raftkv_client::{Client, Credentials};
 use serde_json::json;
 
+use super::private_output::make_stdout_private;
 use super::{ClientCommand, CommandError, CommandGroup, Printer, Result};
 
 const EXAMPLES: &str = "\
@@ -52,6 +53,7 @@ impl ClientCommand for CommandGroup<AuthCommand> {
                     return Err(CommandError::usage("cannot get a token without logging in: add --user NAME"));
                 };
                 let token = client.login(user, password).await?;
+                make_stdout_private();
                 return out.result(&json!({ "token": token }), &token);
             }
         };

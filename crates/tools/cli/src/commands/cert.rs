@@ -12,6 +12,7 @@ use raftkv_tls::{SECRET_VARIABLE, Secrets};
 use serde_json::json;
 use tempfile::NamedTempFile;
 
+use super::private_output::make_stdout_private;
 use super::{CommandError, Printer, Result};
 use crate::client::Local;
 use crate::security::read_secrets;
@@ -76,6 +77,7 @@ impl Cert {
             CertCommand::User { name, stdout: true, .. } => {
                 let issued = secrets.user_certificate(&name)?;
                 let pem = format!("{}{}", issued.certificate_pem, issued.key_pem);
+                make_stdout_private();
                 out.result(&json!({ "pem": pem }), pem.trim_end())
             }
             CertCommand::User { name, dir, stdout: false } => write_user(&secrets, &name, &dir, out),

@@ -4,6 +4,7 @@ use clap::{Args, ValueEnum};
 use raftkv_client::{Client, ListEntry, Range};
 
 use super::export_etcd::EtcdExport;
+use super::private_output::make_stdout_private;
 use super::{ClientCommand, CommandError, OutputFormat, Printer, Result};
 use crate::keys::KeySelection;
 use crate::source;
@@ -78,6 +79,7 @@ impl ClientCommand for Export {
 
 impl Export {
     async fn print_keys(&self, client: &Client, ranges: Vec<Range>, out: &mut Printer) -> Result<()> {
+        make_stdout_private();
         let at = self.at.as_ref();
         // The ranges in which no key has been found yet.
         let mut empty = ranges.clone();

@@ -10,6 +10,7 @@ use raftkv_client::Client;
 use raftkv_store::backup::{PasswordHash, State};
 
 use super::backup::download;
+use super::private_output::make_stdout_private;
 use super::{CommandError, Printer, Result};
 use crate::error::warn;
 use crate::password::PasswordSource;
@@ -128,6 +129,7 @@ impl EtcdExport {
             partial.sync()?;
             partial.publish(&path)?;
         } else {
+            make_stdout_private();
             io::copy(&mut partial.reopen()?, out.raw())?;
             out.raw().flush()?;
         }

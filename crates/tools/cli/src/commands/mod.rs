@@ -25,6 +25,7 @@ mod list_backups;
 mod lock;
 mod man;
 mod member;
+mod private_output;
 mod put;
 mod recover;
 mod restore;

@@ -3,6 +3,7 @@
 use clap::{Args, Subcommand};
 use serde_json::json;
 
+use super::private_output::make_stdout_private;
 use super::{Printer, Result};
 use crate::client::Local;
 
@@ -12,7 +13,7 @@ the cluster. Give applications a password (`raftkv help user`) or a certificate 
 
 Examples:
   Create the secret once, and then copy the file to each member:
-    (umask 077; raftkv secret new > secret)
+    raftkv secret new > secret
   Start each member with the secret:
     raftkv --secret-file secret \\
       --cluster https://kv1:9021,https://kv2:9021,https://kv3:9021
@@ -32,6 +33,8 @@ pub struct Secret {
 #[derive(Debug, Subcommand)]
 enum SecretCommand {
     /// Print a new secret: 32 random bytes as 64 hex digits
+    ///
+    /// If stdout is an empty file that everyone may read, it gets the mode 0600 first.
     New,
 }
 
@@ -44,5 +47,6 @@ impl Secret {
 
 fn new(out: &mut Printer) -> Result<()> {
     let secret = raftkv_tls::Secret::generate()?;
+    make_stdout_private();
     out.result(&json!({ "secret": secret.to_string(), "fingerprint": secret.fingerprint() }), &secret.to_string())
 }
