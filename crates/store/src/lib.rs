@@ -17,6 +17,7 @@
 
 #![warn(missing_docs, clippy::disallowed_types)]
 
+mod auto_compaction;
 pub mod backup;
 pub mod clocks;
 pub mod command;
@@ -30,5 +31,6 @@ mod state_machine;
 pub mod testing;
 pub mod verdict;
 
+pub use self::auto_compaction::AutoCompaction;
 pub use self::service::*;
 pub use self::state_machine::{Loading, SnapshotCopies, Store};
