@@ -11,6 +11,7 @@
 //! the revision of the key's last write.
 
 use hyper::{Method, StatusCode, Uri};
+use raftkv_base::message::quote;
 use raftkv_front_end::Api;
 use raftkv_front_end::http::body;
 use raftkv_front_end::http::error::ApiError;
@@ -166,9 +167,9 @@ fn suggest_key_request(request: &HttpRequest<'_>, mut error: ApiError) -> ApiErr
     let url = request.member_url();
     let path = request.uri.path();
     let advice = if request.method == Method::POST {
-        format!(". To write a key, use PUT: curl {url}{path} -XPUT -d VALUE")
+        format!(". To write a key, use PUT: curl {} -XPUT -d VALUE", quote(format!("{url}{path}")))
     } else {
-        format!(". To delete a key: curl {url}/v1/kv{path} -XDELETE")
+        format!(". To delete a key: curl {} -XDELETE", quote(format!("{url}/v1/kv{path}")))
     };
     error.reason.to_mut().push_str(&advice);
     error

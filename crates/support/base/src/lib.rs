@@ -9,7 +9,10 @@
 //! - [`WRITE_AGE_MAX`] limits how late a write may take effect.
 //! - [`hex()`] encodes bytes as text.
 //! - [`blocking`] keeps blocking work off the async threads.
+//! - [`message`] quotes and escapes users' text for messages.
 //! - [`rare_paths`] lets the simulation reach code that a real workload seldom runs.
+//! - [`text`] reads the text files that people write.
+//! - [`typed_path`] rejects paths that are evidently a mistake.
 //! - [`window`] detects duplicates in a sequence of numbers.
 
 mod backoff;
@@ -19,8 +22,11 @@ mod file_lock;
 mod hex;
 mod keyed_locks;
 mod log_throttle;
+pub mod message;
 pub mod preemptible;
 pub mod rare_paths;
+pub mod text;
+pub mod typed_path;
 pub mod window;
 mod write_age;
 
@@ -31,4 +37,4 @@ pub use self::hex::hex;
 pub use self::keyed_locks::KeyedLocks;
 pub use self::log_throttle::LogThrottle;
 pub use self::preemptible::Preemptible;
-pub use self::write_age::WRITE_AGE_MAX;
+pub use self::write_age::*;

@@ -8,6 +8,8 @@ use std::io::{self, IsTerminal, Write};
 
 use comfy_table::presets::ASCII_FULL_CONDENSED;
 use comfy_table::{ContentArrangement, Table};
+pub use raftkv_base::message::escape;
+use raftkv_base::message::is_control;
 use raftkv_client::{Borrowed, Event, Field, Found, ListEntry};
 use serde_json::{Value, json};
 
@@ -42,24 +44,6 @@ pub struct Printer {
     table: Option<Table>,
     /// The width at which a table wraps its cells, if any.
     table_width: Option<u16>,
-}
-
-/// Returns whether a character is a control character, or one of Unicode's line separators.
-fn is_special(c: char) -> bool {
-    c.is_control() || matches!(c, '\u{2028}' | '\u{2029}')
-}
-
-/// Escapes control characters other than `kept`, which a terminal would interpret.
-pub fn escape(text: &[u8], kept: &[char]) -> String {
-    let mut escaped = String::new();
-    for c in String::from_utf8_lossy(text).chars() {
-        if is_special(c) && !kept.contains(&c) {
-            escaped.extend(c.escape_default());
-        } else {
-            escaped.push(c);
-        }
-    }
-    escaped
 }
 
 /// Escapes a key or a value so that it fits into one line and loses nothing: backslashes, control
@@ -107,7 +91,7 @@ impl Printer {
         }
         let mut escaped = String::new();
         for c in line.chars() {
-            if is_special(c) {
+            if is_control(c) {
                 escaped += &format!("\\u{:04x}", u32::from(c));
             } else {
                 escaped.push(c);
