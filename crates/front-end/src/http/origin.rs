@@ -18,6 +18,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use hyper::header::{ACCEPT_LANGUAGE, HOST, HeaderName, ORIGIN, USER_AGENT};
 use hyper::http::uri::Authority;
 use hyper::{HeaderMap, StatusCode, Uri};
+use raftkv_cluster::{Address, Scheme};
 
 use super::error::{ApiError, quoted};
 
@@ -27,7 +28,7 @@ const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 /// Where a web page comes from, as browsers write it in `Origin`: `https://kv.example`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Origin {
-    scheme: &'static str,
+    scheme: Scheme,
     host: String,
     port: u16,
 }
@@ -35,29 +36,15 @@ pub struct Origin {
 impl Origin {
     /// Parses `http://HOST`, `https://HOST`, and the same with a port.
     pub fn parse(text: &str) -> Option<Self> {
-        let uri: Uri = text.parse().ok()?;
-        let (scheme, default_port) = match uri.scheme_str()? {
-            "http" => ("http", 80),
-            "https" => ("https", 443),
-            _ => return None,
-        };
-        let authority = uri.authority()?;
-        if uri.path() != "/" || uri.query().is_some() || authority.as_str().contains('@') {
-            return None;
-        }
-        let port = match authority.port_u16() {
-            Some(port) => port,
-            None if authority.as_str() == authority.host() => default_port,
-            // The text after the colon is not a valid port.
-            None => return None,
-        };
-        Some(Origin { scheme, host: authority.host().to_ascii_lowercase(), port })
+        let Address { scheme, host, port } = Address::parse(text).ok()?;
+        let scheme = scheme?;
+        Some(Origin { scheme, host, port: port.unwrap_or(scheme.default_port()) })
     }
 
     /// Returns whether this origin and a `Host` header name the same server.
     fn matches(&self, host: &str) -> bool {
         let (name, port) = split_port(host);
-        let port = port.map_or(Some(default_port(self.scheme)), |port| port.parse().ok());
+        let port = port.map_or(Some(self.scheme.default_port()), |port| port.parse().ok());
         name.eq_ignore_ascii_case(&self.host) && port == Some(self.port)
     }
 }
@@ -65,12 +52,8 @@ impl Origin {
 impl fmt::Display for Origin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}://{}", self.scheme, self.host)?;
-        if self.port == default_port(self.scheme) { Ok(()) } else { write!(f, ":{}", self.port) }
+        if self.port == self.scheme.default_port() { Ok(()) } else { write!(f, ":{}", self.port) }
     }
-}
-
-fn default_port(scheme: &str) -> u16 {
-    if scheme == "https" { 443 } else { 80 }
 }
 
 /// Why a request is rejected.

@@ -12,6 +12,7 @@
 #[cfg(not(target_pointer_width = "64"))]
 compile_error!("raftkv requires a 64-bit target; use a 64-bit system and toolchain, such as aarch64 or x86_64");
 
+mod address;
 pub mod discovery;
 pub mod health;
 mod member_id;
@@ -24,20 +25,17 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::hash::{Hash, Hasher};
-use std::net::{IpAddr, Ipv6Addr};
 use std::num::NonZeroU64;
 
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
+pub use self::address::{Address, HOST_BYTES_MAX, InvalidAddress, Scheme};
 pub use self::member_id::MemberId;
 use crate::settings::MemberSettings;
 
 /// The maximum number of URLs per member. They are sent in an HTTP header, whose size peers limit.
 pub const URLS_MAX: usize = 16;
-
-/// The longest host name, as in DNS.
-pub const HOST_BYTES_MAX: usize = 253;
 
 /// Characters of an invalid URL that an error message shows.
 const SHOWN_CHARS_MAX: usize = 64;
@@ -185,54 +183,43 @@ impl PeerUrl {
     /// Fails unless the text is `http://HOST:PORT` or `https://HOST:PORT`. Port 0 and wildcard
     /// addresses are invalid.
     pub fn parse(text: &str) -> Result<Self, InvalidPeerUrl> {
-        let reject = |why| Err(InvalidPeerUrl { url: text.chars().take(SHOWN_CHARS_MAX).collect(), why });
-        let Some((scheme @ ("http" | "https"), authority)) = text.split_once("://") else {
-            return reject("does not start with http:// or https://");
-        };
-        if authority.contains(['/', '?', '#']) {
-            return reject("has a path, a query or a trailing slash");
+        if text.ends_with('/') {
+            return Err(InvalidPeerUrl::new(text, InvalidAddress::Path));
         }
-        if authority.contains('@') {
-            return reject("contains a user name or a password");
-        }
+        PeerUrl::parse_typed(text)
+    }
 
-        let Some((host, port)) = authority.rsplit_once(':') else {
-            return reject("has no port");
-        };
-        if host.len() > HOST_BYTES_MAX {
-            return reject("has a host of more than 253 bytes");
-        }
-        let Some(host) = normalize_host(host) else {
-            return reject("has no valid host (a name, an IPv4 address, or an IPv6 address in brackets)");
-        };
-        let port = match port.parse() {
-            Ok(number) if number != 0 && port.bytes().all(|b| b.is_ascii_digit()) => number,
-            _ => return reject("has no valid port (1 to 65535)"),
-        };
+    /// Parses a URL in a setting or an argument, where people often add a trailing slash.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`PeerUrl::parse`] otherwise.
+    pub fn parse_typed(text: &str) -> Result<Self, InvalidPeerUrl> {
+        Address::parse(text).and_then(PeerUrl::from_address).map_err(|why| InvalidPeerUrl::new(text, why))
+    }
 
-        let url = PeerUrl { host, port, is_https: Ignored(scheme == "https") };
-        match url.address() {
-            Some(address) if address.to_canonical().is_unspecified() => {
-                reject("means all interfaces, so other machines cannot connect to it")
-            }
-            _ => Ok(url),
+    fn from_address(address: Address) -> Result<Self, InvalidAddress> {
+        let scheme = address.scheme.ok_or(InvalidAddress::Scheme)?;
+        let port = address.port.ok_or(InvalidAddress::MissingPort)?;
+        if port == 0 {
+            return Err(InvalidAddress::Port);
         }
+        if address.ip().is_some_and(|ip| ip.to_canonical().is_unspecified()) {
+            return Err(InvalidAddress::Wildcard);
+        }
+        Ok(PeerUrl { host: address.host, port, is_https: Ignored(scheme == Scheme::Https) })
     }
 
     /// Whether only this machine can reach the URL.
     ///
     /// Its host is `localhost` or a loopback address. Other names are not resolved.
     pub fn is_loopback(&self) -> bool {
-        self.host == "localhost" || self.address().is_some_and(|address| address.to_canonical().is_loopback())
+        address::is_loopback(&self.host)
     }
 
     /// Whether the host is a name that must be resolved. `localhost` is always this machine.
     pub fn has_name(&self) -> bool {
-        self.host != "localhost" && self.address().is_none()
-    }
-
-    fn address(&self) -> Option<IpAddr> {
-        self.host.trim_start_matches('[').trim_end_matches(']').parse().ok()
+        self.host != "localhost" && address::ip_of(&self.host).is_none()
     }
 
     /// Returns the host: a name, an IPv4 address, or an IPv6 address in brackets.
@@ -272,20 +259,6 @@ impl PeerUrl {
     }
 }
 
-/// Returns the canonical spelling of a host, so that equal hosts compare as equal. Returns `None`
-/// if the host is invalid.
-fn normalize_host(host: &str) -> Option<String> {
-    if let Some(rest) = host.strip_prefix('[') {
-        let address: Ipv6Addr = rest.strip_suffix(']')?.parse().ok()?;
-        return Some(format!("[{address}]"));
-    }
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
-    if host.is_empty() || !host.bytes().all(is_allowed) {
-        return None;
-    }
-    Some(host.to_ascii_lowercase())
-}
-
 impl Default for PeerUrl {
     /// Returns `http://127.0.0.1:9021`, the URL of a single node.
     fn default() -> Self {
@@ -318,7 +291,13 @@ impl From<PeerUrl> for String {
 #[error("{url:?} {why}; a member URL looks like http://10.0.0.1:12379")]
 pub struct InvalidPeerUrl {
     url: String,
-    why: &'static str,
+    why: InvalidAddress,
+}
+
+impl InvalidPeerUrl {
+    fn new(text: &str, why: InvalidAddress) -> Self {
+        InvalidPeerUrl { url: text.chars().take(SHOWN_CHARS_MAX).collect(), why }
+    }
 }
 
 /// The URL of a client port: like a [`PeerUrl`], but it keeps its scheme.

@@ -1,15 +1,14 @@
 //! The endpoints of a cluster, and the connections to them.
 
-use std::net::IpAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::Full;
-use hyper::Uri;
 use hyper_rustls::HttpsConnector;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::{self, ResponseFuture};
 use hyper_util::rt::TokioExecutor;
+use raftkv_cluster::{Address, InvalidAddress};
 use raftkv_tls::ClientConfig;
 
 use crate::error::Error;
@@ -77,43 +76,27 @@ pub(crate) fn parse_endpoints(list: &str, default_scheme: &str) -> Result<Vec<St
 /// Completes an endpoint to a URL. For example, `kv1` becomes `http://kv1:9121`. An endpoint with a
 /// scheme keeps the default port of that scheme.
 fn parse_endpoint(endpoint: &str, default_scheme: &str) -> Result<String, Error> {
-    let invalid = || {
-        let why = format!("{endpoint:?} is not a valid endpoint; use a URL like {default_scheme}://127.0.0.1:9121");
-        Error::InvalidEndpoint(why)
+    let invalid = |why: InvalidAddress| {
+        let advice = format!("use a URL like {default_scheme}://127.0.0.1:9121");
+        Error::InvalidEndpoint(match why {
+            InvalidAddress::Credentials => "an endpoint must not contain a user or a password".to_owned(),
+            why => format!("{endpoint:?} is not a valid endpoint: it {why}; {advice}"),
+        })
     };
-    let trimmed = endpoint.trim();
-    let has_scheme = trimmed.contains("://");
-    let url = if has_scheme { trimmed.to_owned() } else { format!("{default_scheme}://{trimmed}") };
-    let uri: Uri = url.trim_end_matches('/').parse().map_err(|_| invalid())?;
-
-    let authority = uri.authority().ok_or_else(invalid)?;
-    if authority.as_str().contains('@') {
-        return Err(Error::InvalidEndpoint("an endpoint must not contain a user or a password".to_owned()));
+    let address = Address::parse(endpoint).map_err(invalid)?;
+    // The resolver would take a lone port for an IPv4 address, and 9121 for 0.0.35.161.
+    if address.port.is_none() && address.host.parse::<u16>().is_ok() {
+        return Err(invalid(InvalidAddress::Host));
     }
-    let Some(scheme @ ("http" | "https")) = uri.scheme_str() else { return Err(invalid()) };
-    if uri.path() != "/" {
-        return Err(invalid());
-    }
-
-    let has_port = authority.as_str() != authority.host();
-    if has_scheme || has_port {
-        Ok(format!("{scheme}://{authority}"))
-    } else {
-        Ok(format!("{scheme}://{authority}:{DEFAULT_PORT}"))
-    }
+    Ok(match address.scheme {
+        Some(_) => address.to_string(),
+        None => format!("{default_scheme}://{}:{}", address.host, address.port.unwrap_or(DEFAULT_PORT)),
+    })
 }
 
 /// Returns whether all endpoints in a comma-separated list are on this machine.
 pub fn is_loopback(endpoints: &str) -> bool {
-    let Ok(urls) = parse_endpoints(endpoints, "http") else { return false };
-    urls.iter().all(|url| is_loopback_url(url))
-}
-
-fn is_loopback_url(url: &str) -> bool {
-    let Ok(uri) = url.parse::<Uri>() else { return false };
-    let Some(host) = uri.host() else { return false };
-    let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
-    host.eq_ignore_ascii_case("localhost") || address.is_ok_and(|address| address.is_loopback())
+    endpoints.split(',').all(|endpoint| Address::parse(endpoint).is_ok_and(|address| address.is_loopback()))
 }
 
 pub(crate) fn is_https(url: &str) -> bool {
@@ -129,7 +112,19 @@ mod tests {
         let urls = parse_endpoints("http://a:1, b:2/,[::1]:3", "http").unwrap();
         assert_eq!(urls, ["http://a:1", "http://b:2", "http://[::1]:3"]);
         assert_eq!(parse_endpoints("HTTPS://a,b:2", "https").unwrap(), ["https://a", "https://b:2"]);
-        for invalid in ["", "a:1,", "https://a,b", "http://", "zzz://", "http://a/path", "http://ann:hidden@a"] {
+        for invalid in [
+            "",
+            "a:91211",
+            "a:912l",
+            "a:",
+            "9121",
+            "a:1,",
+            "https://a,b",
+            "http://",
+            "zzz://",
+            "http://a/path",
+            "http://ann:hidden@a",
+        ] {
             let Err(Error::InvalidEndpoint(why)) = parse_endpoints(invalid, "http") else { panic!("{invalid}") };
             assert!(!why.contains("hidden"), "{why}");
         }
