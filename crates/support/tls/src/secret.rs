@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use std::{env, fmt, fs};
 
 use raftkv_base::hex;
+use raftkv_base::message::quote;
+use raftkv_base::text::trimmed_lines;
 
 use crate::authority::{Authority, CaKind, UserCertificate};
 use crate::certificate::read;
@@ -67,7 +69,7 @@ impl Secrets {
     /// Parses one secret per line, and skips empty lines. Errors name `origin`.
     pub fn parse(text: &str, origin: &str) -> Result<Self, Error> {
         let mut secrets = Vec::new();
-        for (number, line) in (1..).zip(text.lines().map(str::trim)) {
+        for (number, line) in (1..).zip(trimmed_lines(text)) {
             if line.is_empty() {
                 continue;
             }
@@ -136,7 +138,7 @@ impl SecretSource {
             SecretSource::File(path) => {
                 let name = path.display().to_string();
                 match read(path) {
-                    Ok(content) => Secrets::parse(&String::from_utf8_lossy(&content), &name),
+                    Ok(content) => Secrets::parse(&content, &name),
                     // After `--secret-file $(cat secret)`, the path is the secret. Do not print it.
                     Err(_) if Secrets::parse(&name, "").is_ok() => Err(Error::SecretAsPath),
                     Err(error) => Err(error),
@@ -153,6 +155,7 @@ impl SecretSource {
     pub fn warning(&self) -> Option<String> {
         let SecretSource::File(path) = self else { return None };
         let is_public = fs::metadata(path).is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o004 != 0);
-        is_public.then(|| format!("{0} is readable by everyone on this machine; run `chmod 600 {0}`", path.display()))
+        let (name, argument) = (path.display(), quote(path));
+        is_public.then(|| format!("{name} is readable by everyone on this machine; run `chmod 600 {argument}`"))
     }
 }
