@@ -4,8 +4,7 @@
 //! get a file with the private keys, which age calls identities.
 
 use std::fmt;
-use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read, Write};
+use std::io::{self, BufRead, Read, Write};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -13,11 +12,13 @@ use age::{DecryptError, Decryptor, Encryptor, IdentityFile};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use parking_lot::Mutex;
+use raftkv_base::{text, typed_path};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{BackupParts, Error};
 
 const MAGIC: &[u8] = b"age-encryption.org/";
+const ARMOR_MAGIC: &[u8] = b"-----BEGIN AGE ENCRYPTED FILE-----";
 
 /// The public keys to encrypt with. Without any, files stay as they are.
 #[derive(Clone, Default)]
@@ -28,12 +29,12 @@ pub struct Recipients {
 }
 
 impl Recipients {
-    /// Parses comma-separated keys. The error never quotes a key, because the user may have passed
-    /// a private key by mistake.
+    /// Parses keys that are separated by commas or line breaks. The error never quotes a key,
+    /// because the user may have passed a private key by mistake.
     #[expect(deprecated, reason = "age-keygen generates X25519 keys by default")]
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut recipients = Recipients::default();
-        for key in text.split(',').map(str::trim) {
+        for key in text.split(',').flat_map(|keys| keys.trim().split('\n')).map(str::trim) {
             recipients.hash = recipients.hash.wrapping_add(xxh3_64(key.as_bytes()));
             if let Ok(classic) = key.parse::<age::x25519::Recipient>() {
                 recipients.keys.push(Arc::new(classic));
@@ -124,10 +125,14 @@ impl Identities {
     /// Reads a file as `age-keygen` writes it. It may have several keys.
     pub fn read(path: &Path, allows_plaintext: bool) -> Result<Self, Error> {
         let read = || {
-            let file = IdentityFile::from_buffer(BufReader::new(File::open(path)?))?;
-            file.into_identities().map_err(io::Error::other)
+            let lines = Vec::from_iter(text::trimmed_lines(&text::read_to_string(path)?)).join("\n");
+            let keys = IdentityFile::from_buffer(lines.as_bytes())?.into_identities().map_err(io::Error::other)?;
+            if keys.is_empty() {
+                return Err(io::Error::other("it has no key; use the file that `age-keygen` has written"));
+            }
+            Ok(keys)
         };
-        let keys = read().map_err(|error| Error::file("read the private key in", path, error))?;
+        let keys = read().map_err(|error| Error::file("read the private key in", &typed_path::shown(path), error))?;
         Ok(Identities { keys: Arc::new(keys), rejects_plaintext: !allows_plaintext })
     }
 
@@ -149,7 +154,11 @@ impl Identities {
     /// Returns the plaintext of a file, or `None` if the file is not encrypted. Reading the
     /// plaintext fails where the file was altered or truncated.
     pub(crate) fn decrypt<R: BufRead>(&self, mut file: R) -> io::Result<Option<impl Read + use<R>>> {
-        if !file.fill_buf()?.starts_with(MAGIC) {
+        let start = file.fill_buf()?;
+        if start.starts_with(ARMOR_MAGIC) {
+            return Err(io::Error::other("it is encrypted with `age --armor`; decrypt it with `age --decrypt` first"));
+        }
+        if !start.starts_with(MAGIC) {
             return Ok(None);
         }
         let keys = self.keys.iter().map(|key| key.as_ref() as &dyn age::Identity);

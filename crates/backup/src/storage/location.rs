@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use object_store::path::Path as Key;
 use percent_encoding::percent_decode_str;
+use raftkv_base::typed_path;
 
 /// S3's limit for the key of an object.
 const KEY_BYTES_MAX: usize = 1024;
@@ -38,7 +39,11 @@ impl Location {
         match lossy.split_once("://") {
             None if text.is_empty() => Err(format!("the URL is empty; {FORMS}")),
             None if lossy.starts_with("s3:") || lossy.starts_with("s3//") => Err(format!("the URL lacks ://; {FORMS}")),
-            None => Ok(Location::Path(text.into())),
+            None if text == "-" => Err(format!("this command cannot use stdin or stdout; {FORMS}")),
+            None => match typed_path::check(text.as_ref()) {
+                Ok(()) => Ok(Location::Path(text.into())),
+                Err(why) => Err(format!("{why}. Backups can be in a path, file:///PATH or s3://BUCKET/PREFIX")),
+            },
             Some(("file", path)) if path.starts_with('/') => {
                 let decoded = OsString::from_vec(percent_decode_str(path).collect());
                 Ok(Location::Path(decoded.into()))
@@ -82,7 +87,7 @@ impl S3Url {
 impl fmt::Display for Location {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Location::Path(path) => path.display().fmt(f),
+            Location::Path(path) => typed_path::shown(path).display().fmt(f),
             Location::S3(url) => url.fmt(f),
         }
     }
@@ -102,7 +107,7 @@ mod tests {
     #[test]
     fn paths_and_urls_are_parsed() {
         for (text, shown) in
-            [("a/b", "a/b"), ("file:///a%20b", "/a b"), ("s3://b/", "s3://b"), ("s3://b/p/q/", "s3://b/p/q")]
+            [("/a/b", "/a/b"), ("file:///a%20b", "/a b"), ("s3://b/", "s3://b"), ("s3://b/p/q/", "s3://b/p/q")]
         {
             assert_eq!(Location::parse(text.as_ref()).unwrap().to_string(), shown);
         }
@@ -112,6 +117,8 @@ mod tests {
     fn invalid_url_is_rejected_without_quoting_it() {
         for text in [
             "",
+            "-",
+            "hunter2@nas:/kv",
             "s3://",
             "s3:/hunter2",
             "s3//hunter2",
