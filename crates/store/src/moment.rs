@@ -4,25 +4,44 @@
 use std::fmt;
 use std::time::{Duration, UNIX_EPOCH};
 
-use chrono::DateTime;
+use chrono::{DateTime, Datelike};
 use serde::{Deserialize, Serialize};
 
 pub use crate::state::Moment;
 
 /// The forms that [`parse`] accepts, for use in an error message.
-pub const FORMS: &str = "a revision, a time like 2026-03-06T17:00:00Z, or a duration ago like 10m";
+pub const FORMS: &str = "a revision, a time with a zone like 2026-03-06T17:00:00Z, or a duration ago like 10m";
 
 /// The last time that RFC 3339 can express.
 const MILLIS_MAX: u64 = 253_402_300_799_999;
 
-/// Parses a revision, an RFC 3339 time, or a duration before `now`.
+/// The spellings of a time. Each has a zone: `%#z` is `Z`, `+01`, `+0100` or `+01:00`. A space
+/// also matches no space.
+const TIME_FORMATS: [&str; 9] = [
+    "%FT%T%.f %#z",
+    "%F %T%.f %#z",
+    "%FT%R %#z",
+    "%F %R %#z",
+    "%Y%m%dT%H%M%S%.f%#z",
+    // Go, which adds the name of the zone.
+    "%F %T%.f %z %Z",
+    // systemd
+    "%a %F %T%.f %#z",
+    // `date -u`
+    "%a %b %e %T %#z %Y",
+    // `date -R` and HTTP
+    "%a, %d %b %Y %T %#z",
+];
+
+/// Parses a revision, a time with a zone, or a duration before `now`.
 pub fn parse(text: &str, now: Time) -> Option<Moment> {
+    let text = text.trim();
     if text.bytes().all(|byte| byte.is_ascii_digit()) {
         // As in etcd, a revision fits into an `i64`.
         let revision: i64 = text.parse().ok()?;
         return Some(Moment::Revision(revision.unsigned_abs()));
     }
-    if let Ok(time) = Time::try_from(text.to_owned()) {
+    if let Some(time) = parse_time(text) {
         return Some(Moment::UnixMillis(time.0));
     }
     let ago_millis = u64::try_from(parse_ago(text)?.as_millis()).ok()?;
@@ -34,7 +53,16 @@ pub fn parse(text: &str, now: Time) -> Option<Moment> {
 /// The current time is no substitute: after a clock was set back, the latest revisions have
 /// timestamps in the future.
 pub fn is_now(text: &str) -> bool {
+    let text = text.trim();
     text.ends_with(char::is_alphabetic) && parse_ago(text).is_some_and(|ago| ago.is_zero())
+}
+
+fn parse_time(text: &str) -> Option<Time> {
+    // The names of other zones are ambiguous: CST is used in China, Cuba and Chicago.
+    let text = text.to_ascii_uppercase().replace("UTC", "Z").replace("GMT", "Z");
+    let time = TIME_FORMATS.iter().find_map(|format| DateTime::parse_from_str(&text, format).ok())?;
+    // `%Y` would read 26-03-06 as a day in the year 26.
+    (time.year() >= 1000).then(|| Time(time.timestamp_millis().try_into().unwrap_or(0)))
 }
 
 fn parse_ago(text: &str) -> Option<Duration> {
@@ -106,5 +134,38 @@ mod tests {
     fn only_a_zero_duration_is_now() {
         assert!(["0s", "0ms", "0h0m", "0s ago"].into_iter().all(is_now));
         assert!(!["0", "1ms", "10s", "1970-01-01T00:00:00Z"].into_iter().any(is_now));
+    }
+
+    #[test]
+    fn usual_spellings_name_the_same_time() {
+        let mut rng = fastrand::Rng::with_seed(1);
+        for _ in 0..200 {
+            let seconds = rng.i64(0..70_000_000) * 60;
+            let utc = DateTime::from_timestamp(seconds, 0).unwrap();
+            let local = utc.with_timezone(&chrono::FixedOffset::east_opt(rng.i32(-12..=14) * 3600).unwrap());
+            let offsets =
+                ["%FT%T%:z", "%FT%T%z", "%F %T %z", "%F %T%:::z", "%F %R%:z", "%F %T%.9f %z CET", "%a, %d %b %Y %T %z"];
+            let names = [
+                "%FT%RZ",
+                "%Ft%Tz",
+                "%F %T UTC",
+                " %F %R utc\n",
+                "%a %F %T UTC",
+                "%a %b %e %T UTC %Y",
+                "%Y%m%dT%H%M%SZ",
+            ];
+            let texts =
+                [offsets.map(|form| local.format(form).to_string()), names.map(|form| utc.format(form).to_string())];
+            for text in texts.as_flattened() {
+                assert_eq!(parse(text, Time(0)), Some(Moment::UnixMillis(seconds as u64 * 1000)), "{text}");
+            }
+        }
+    }
+
+    #[test]
+    fn ambiguous_time_is_rejected() {
+        for text in ["2026-03-06 17:00", "2026-03-06 17:00:00 CST", "2026-03-06 17:00 UTC+1", "26-03-06 17:00Z"] {
+            assert_eq!(parse(text, Time(0)), None, "{text}");
+        }
     }
 }
