@@ -1,9 +1,10 @@
 //! Binds listening sockets.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv6Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
+use rustix::net::sockopt::set_ipv6_v6only;
 use tokio::net::{TcpSocket, lookup_host};
 use tracing::warn;
 
@@ -82,6 +83,10 @@ fn listen(address: SocketAddr) -> io::Result<Listener> {
     // With SO_REUSEADDR, a restart need not wait until old connections have timed out. SO_REUSEPORT
     // is never set, because a second process could then bind the same port.
     socket.set_reuseaddr(true)?;
+    // The system's default depends on `net.ipv6.bindv6only`.
+    if address.ip() == Ipv6Addr::UNSPECIFIED {
+        set_ipv6_v6only(&socket, false)?;
+    }
     socket.bind(address)?;
     socket.listen(BACKLOG).map(Listener::owning)
 }
