@@ -72,7 +72,12 @@ impl Cgroup {
 
     fn limit_bytes(&self) -> Option<u64> {
         match self.version {
-            CgroupVersion::V1 => self.read_number("memory.limit_in_bytes").filter(|bytes| *bytes < LIMIT_BYTES_MAX),
+            CgroupVersion::V1 => {
+                // This includes the limits of the ancestors that a container cannot see.
+                let inherited = self.read("memory.stat").and_then(|text| statistic(&text, "hierarchical_memory_limit"));
+                let limits = [self.read_number("memory.limit_in_bytes"), inherited];
+                limits.into_iter().flatten().min().filter(|bytes| *bytes < LIMIT_BYTES_MAX)
+            }
             CgroupVersion::V2 => ["memory.max", "memory.high"].iter().filter_map(|file| self.read_number(file)).min(),
         }
     }
@@ -83,12 +88,8 @@ impl Cgroup {
     /// `memory.current` would take two reads. If the member deleted a large file between those
     /// reads, the result would be wrong.
     pub fn counters(&self) -> Option<Counters> {
-        let text = fs::read_to_string(self.dir.join("memory.stat")).ok()?;
-        let get = |name: &str| {
-            let mut statistics = text.lines().filter_map(|line| line.split_once(' '));
-            let (_, value) = statistics.find(|(key, _)| *key == name)?;
-            value.parse::<u64>().ok()
-        };
+        let text = self.read("memory.stat")?;
+        let get = |name: &str| statistic(&text, name);
         let sum = |names: &[&str]| names.iter().filter_map(|name| get(name)).sum::<u64>();
         Some(match self.version {
             CgroupVersion::V1 => {
@@ -103,8 +104,17 @@ impl Cgroup {
     }
 
     fn read_number(&self, file: &str) -> Option<u64> {
-        fs::read_to_string(self.dir.join(file)).ok()?.trim().parse().ok()
+        self.read(file)?.trim().parse().ok()
     }
+
+    fn read(&self, file: &str) -> Option<String> {
+        fs::read_to_string(self.dir.join(file)).ok()
+    }
+}
+
+/// Returns a field from the text of `memory.stat`.
+fn statistic(text: &str, name: &str) -> Option<u64> {
+    text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?.parse().ok()
 }
 
 #[cfg(test)]
@@ -135,6 +145,7 @@ mod tests {
             (service, &[("system.slice/other.service/memory.max", "100")], None),
             ("0::/../host/path", &[("memory.max", "500")], Some(500)),
             ("3:cpu:/x\n2:blkio,memory:/a/b", &[("memory/a/memory.limit_in_bytes", "600")], Some(600)),
+            ("2:memory:/hidden/task", &[("memory/memory.stat", "rss 1\nhierarchical_memory_limit 700\n")], Some(700)),
             ("2:memory:/", &[("memory/memory.limit_in_bytes", "9223372036854771712")], None),
         ] {
             let root = mount(files);
