@@ -8,6 +8,7 @@ use futures_util::stream::{StreamExt, poll_fn};
 use http_body_util::BodyExt;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use raftkv_base::blocking::offload;
+use raftkv_base::text::decode_body;
 use raftkv_front_end::Api;
 use raftkv_front_end::http::body::BODY_COPIES;
 use raftkv_front_end::http::client::ConnectedClient;
@@ -112,7 +113,7 @@ impl Encoding {
             }
             Encoding::Json if request.is_empty() => Ok(T::default()),
             Encoding::Json => offload(request.len() > SMALL_BYTES_MAX, || {
-                let json = serde_json::from_slice(&request).map_err(invalid)?;
+                let json = serde_json::from_slice(&decode_body(&request)).map_err(invalid)?;
                 serde_json::from_value(normalized(json)).map_err(invalid)
             }),
         }

@@ -4,6 +4,7 @@ use std::io::{self, Write};
 
 use bytes::Bytes;
 use raftkv_base::blocking::{WriteFn, offload};
+use raftkv_base::text::decode_body;
 use raftkv_memory_budget::{Account, Charge, SMALL_BYTES_MAX};
 use raftkv_store as store;
 use serde::Serialize;
@@ -28,7 +29,7 @@ pub async fn reserve_items(charge: &mut Charge, items: usize, bytes: usize) -> R
 
 /// Reserves the memory to decode a JSON request.
 pub async fn reserve_json(charge: &mut Charge, json: &[u8]) -> Result<(), store::Error> {
-    let items = offload(json.len() > SMALL_BYTES_MAX, || count_items(json));
+    let items = offload(json.len() > SMALL_BYTES_MAX, || count_items(&decode_body(json)));
     reserve_items(charge, items, json.len()).await
 }
 

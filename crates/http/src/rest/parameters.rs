@@ -4,6 +4,7 @@
 use std::borrow::Cow;
 
 use percent_encoding::percent_decode;
+use raftkv_base::text::decode_body;
 use raftkv_front_end::http::error::{ApiError, quoted};
 use raftkv_store::{Consistency, KeyRange};
 use serde_json::Value;
@@ -139,7 +140,7 @@ pub fn range(fields: [Option<Vec<u8>>; 4]) -> Result<Option<KeyRange<'static>>, 
 /// Returns the names and values in a body: the fields of a JSON object, or else those of a form.
 pub fn in_body(body: &[u8]) -> Vec<(Vec<u8>, Vec<u8>)> {
     let mut parameters = Vec::new();
-    if let Ok(Value::Object(fields)) = serde_json::from_slice(body) {
+    if let Ok(Value::Object(fields)) = serde_json::from_slice(&decode_body(body)) {
         for (name, value) in fields {
             let value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
             parameters.push((name.into_bytes(), value.into_bytes()));

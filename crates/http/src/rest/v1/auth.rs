@@ -3,6 +3,7 @@
 
 use hyper::Method;
 use percent_encoding::percent_decode_str;
+use raftkv_base::text::decode_body;
 use raftkv_front_end::UNAUTHENTICATED_BYTES_MAX;
 use raftkv_front_end::http::body;
 use raftkv_front_end::http::error::ApiError;
@@ -59,7 +60,7 @@ pub fn name(segment: &str) -> Result<String, ApiError> {
 pub async fn read_json<T: DeserializeOwned>(request: &mut ApiRequest<'_>, form: &str) -> Result<T, ApiError> {
     let too_large = || ApiError::too_large(&format!("the body exceeds {UNAUTHENTICATED_BYTES_MAX} bytes"));
     let text = body::read(request.client, request.body, UNAUTHENTICATED_BYTES_MAX, too_large).await?;
-    serde_json::from_slice(&text.bytes).map_err(|error| {
+    serde_json::from_slice(&decode_body(&text.bytes)).map_err(|error| {
         let line = error.line();
         let column = error.column();
         ApiError::bad_request(format!("not applied: invalid body at line {line}, column {column}; send {form}"))
