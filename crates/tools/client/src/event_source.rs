@@ -63,6 +63,14 @@ impl EventSource {
         Ok(source)
     }
 
+    /// Opens the stream again with another client.
+    pub async fn reconnect(&mut self, client: &Client) -> Result<(), Error> {
+        self.client = client.clone();
+        self.attempts = client.attempts();
+        self.fail_over().await;
+        self.stream().await.map(drop)
+    }
+
     /// Waits for the next message. This method is cancel safe.
     pub async fn next(&mut self) -> Result<WatchMessage, Error> {
         loop {

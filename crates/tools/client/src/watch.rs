@@ -98,6 +98,16 @@ impl Watch {
         }
     }
 
+    /// Continues with another client of the same cluster, without losing a change. Use it after
+    /// [`Error::Handshake`], if the certificates or the secret have been replaced.
+    ///
+    /// # Errors
+    ///
+    /// Fails as [`Watch::next`] does.
+    pub async fn reconnect(&mut self, client: &Client) -> Result<(), Error> {
+        self.source.reconnect(client).await
+    }
+
     /// Adds a message to the pending update. Returns that update once it is complete.
     fn collect(&mut self, message: WatchMessage) -> Result<Option<Update>, Error> {
         match message {
