@@ -27,6 +27,7 @@ pub async fn report_slow_start() -> Infallible {
 
 /// Reports readiness, and then each change of the leader, for `systemctl status`.
 pub fn report_running(server: &Server) -> impl Future<Output = ()> + use<> {
+    notify(&[NotifyState::Ready]);
     report_leadership(server.id(), server.watch_leadership())
 }
 
@@ -38,7 +39,8 @@ async fn report_leadership(id: MemberId, mut leadership: watch::Receiver<Leaders
             Some(leader) if leader == id => format!("member {id} leads in term {term}"),
             Some(leader) => format!("member {id} follows member {leader} in term {term}"),
         };
-        notify(&[NotifyState::Ready, NotifyState::Status(&status)]);
+        // The leader also changes during shutdown, and `READY=1` must not follow `STOPPING=1`.
+        notify(&[NotifyState::Status(&status)]);
         if leadership.changed().await.is_err() {
             return;
         }
