@@ -340,6 +340,11 @@ pub struct Config {
     /// process count against `memory_bytes`. This is not a flag: the `raftkv` program sets it.
     #[arg(skip)]
     pub owns_process: bool,
+
+    /// Whether a port without TLS listens on all interfaces by default. This is not a flag: the
+    /// `raftkv` program sets it in the container image.
+    #[arg(skip)]
+    pub listens_on_all_interfaces: bool,
 }
 
 impl Default for Config {
