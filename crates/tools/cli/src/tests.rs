@@ -414,7 +414,8 @@ fn procfile_and_script_start_same_members() {
         let config = serve(flags).unwrap();
         let urls: Vec<_> = config.cluster.iter().flat_map(|member| &member.urls).map(ToString::to_string).collect();
         assert!(script.contains(&format!("readonly members={}\n", urls.join(","))), "{line}");
-        assert_eq!(config.data_dir(), PathBuf::from(format!("target/cluster/raftkv-{}", ids.len() + 1)));
+        let home = script.lines().find_map(|line| line.strip_prefix("home=$root/")).expect("a default directory");
+        assert_eq!(config.data_dir(), PathBuf::from(format!("{home}/raftkv-{}", ids.len() + 1)));
         ids.extend(config.id);
         ports.push(config.port);
     }
