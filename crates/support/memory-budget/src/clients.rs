@@ -200,9 +200,9 @@ impl Budget {
         // The last request of an open connection may be old. So it is used as a sample only if the
         // client has no recent load.
         for (id, idle) in last_requests {
-            let samples = &mut clients.entry(id).or_default().samples;
-            if samples.is_empty() {
-                *samples = idle.samples;
+            let client = clients.entry(id).or_default();
+            if client.samples.is_empty() && client.requests == 0 {
+                client.samples = idle.samples;
             }
         }
         (clients, table.previous.began.elapsed())
@@ -229,7 +229,12 @@ impl AccountUsage {
             sent_bytes: counters.sent_bytes.swap(0, Relaxed),
             ..ClientActivity::default()
         };
-        counters.has_sample.store(false, Relaxed);
+        // Some requests are never sampled, such as those for the status. An earlier sample must not
+        // represent them, or a console that polls would seem to repeat its last download.
+        let has_new_sample = counters.has_sample.swap(false, Relaxed);
+        if activity.requests > 0 && !has_new_sample {
+            *counters.recent_request.lock() = None;
+        }
         if activity != ClientActivity::default()
             && let Some(id) = self.client_id()
         {

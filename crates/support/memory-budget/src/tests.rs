@@ -469,6 +469,20 @@ async fn idle_connections_count_only_without_load() {
     assert_eq!(activity(&budget, 1, "app").unwrap().recent_request(), Some(r#"put "stats/hits""#));
 }
 
+/// A browser spreads its polls over several connections, and may leave one of them idle.
+#[tokio::test(start_paused = true)]
+async fn old_sample_does_not_represent_later_polls() {
+    let budget = Budget::unlimited();
+    let [polling, idle] = [(); 2].map(|()| connect(&budget, 1, "app"));
+    send(&polling, 1, "backup", "");
+    send(&idle, 1, "backup", "");
+    for _ in 0..2 {
+        budget.begin_period();
+        polling.count_request();
+    }
+    assert_eq!(activity(&budget, 1, "app").unwrap().recent_request(), None);
+}
+
 /// A gRPC client opens its watchers on the connection that also carries its writes.
 #[tokio::test(start_paused = true)]
 async fn leaked_watchers_outweigh_other_requests() {
