@@ -77,6 +77,19 @@ pub struct AuthSetting {
     pub enabled: bool,
 }
 
+/// The response to `GET /v1/auth/whoami`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Whoami {
+    /// The name of the caller's user. It is absent while authentication is off.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub user: Option<String>,
+    /// Whether the caller may do everything, because it has the role `root` or authentication is off.
+    pub is_root: bool,
+    /// The permissions of all the user's roles. The list is empty if `is_root` is true.
+    pub permissions: Vec<Permission>,
+}
+
 /// The response to a login.
 #[derive(Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

@@ -126,4 +126,5 @@ macro_rules! field_format {
 }
 
 field_format!(KeyField, key, key_base64);
+field_format!(NameField, name, name_base64);
 field_format!(ValueField, value, value_base64);

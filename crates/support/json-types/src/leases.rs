@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::field::{FieldBytes, KeyField, ValueField};
+use crate::field::{FieldBytes, KeyField, NameField, ValueField};
 
 /// A time to live that several keys can share.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,6 +46,23 @@ pub struct LeaseTtl {
 pub struct LeaseList {
     /// The IDs of all leases.
     pub leases: Vec<u64>,
+}
+
+/// The response to `GET /v1/locks`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct LockList<B: FieldBytes = Vec<u8>> {
+    /// The locks that a lease holds or waits for, by name.
+    pub locks: Vec<ListedLock<B>>,
+}
+
+/// A lock that is in use.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline))]
+pub struct ListedLock<B: FieldBytes = Vec<u8>> {
+    /// The lock's queue consists of the keys under `NAME/`.
+    #[serde(flatten, with = "NameField")]
+    pub name: B,
 }
 
 /// A lock that a lease holds. Its value is the holder's description of itself, if it has one.

@@ -87,6 +87,10 @@ fn to_change(role: String, grant: GrantPermissionRequest) -> AuthChange {
 }
 
 fn describe(name: &str, role: &Role) -> json::Role {
+    json::Role { name: name.to_owned(), permissions: describe_permissions(role) }
+}
+
+pub fn describe_permissions(role: &Role) -> Vec<Permission> {
     let mut permissions = Vec::new();
     for (keys, access) in role.permissions() {
         let keys = match keys.to_range() {
@@ -101,5 +105,5 @@ fn describe(name: &str, role: &Role) -> json::Role {
         };
         permissions.push(Permission { access, keys });
     }
-    json::Role { name: name.to_owned(), permissions }
+    permissions
 }

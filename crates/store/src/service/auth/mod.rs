@@ -4,3 +4,4 @@ pub(super) mod login;
 pub(super) mod passwords;
 pub(super) mod policy;
 pub(super) mod users;
+mod whoami;

@@ -16,6 +16,8 @@
 //! A *poll* is a call that waits for a limited time, and leaves its key in the queue. A repeated
 //! poll only reads, so a client can wait for days without adding to the history.
 
+mod names;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
