@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use raftkv_front_end::{ETCD_VERSION, EtcdVersion};
-use raftkv_store::LoginPolicy;
+use raftkv_store::{AutoCompaction, LoginPolicy};
 
 use crate::kind::Declare;
 use crate::ranges;
@@ -32,6 +32,10 @@ pub struct EtcdFlags {
     /// This is not a flag: `raftkv etcd` sets it.
     #[arg(skip)]
     pub drop_in: Option<DropIn>,
+
+    /// This is not a flag either: `raftkv etcd` sets it from `--auto-compaction-retention`.
+    #[arg(skip)]
+    pub auto_compaction: Option<AutoCompaction>,
 }
 
 /// The settings of a member that is a drop-in replacement for etcd. `docs/design/server/flags.md`
