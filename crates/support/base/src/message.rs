@@ -58,7 +58,8 @@ fn split_at_private_key(text: &str) -> Option<(&str, &str)> {
     Some(match key.strip_prefix(PEM_KEY) {
         Some(body) => {
             let before = before.rsplit_once("-----BEGIN ").map_or(before, |(before, _)| before);
-            (before, body.split_once(PEM_KEY).map_or("", |(_, after)| after))
+            let end = body.split_once("-----END ").and_then(|(_, end)| end.split_once(PEM_KEY));
+            (before, end.map_or("", |(_, after)| after))
         }
         None => (before, key.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || c == '-')),
     })
@@ -93,7 +94,7 @@ mod tests {
             ("cannot read AGE-SECRET-KEY-1QQ7: no file", "cannot read <private key>: no file"),
             ("'AGE-SECRET-KEY-PQ-1A' 'AGE-SECRET-KEY-1B'", "'<private key>' '<private key>'"),
             ("'-----BEGIN EC PRIVATE KEY-----\nMHc\n-----END EC PRIVATE KEY-----' found", "'<private key>' found"),
-            ("'-----BEGIN PRIVATE KEY-----\nMHc", "'<private key>"),
+            ("'-----BEGIN PRIVATE KEY-----\nMHc' or '-----BEGIN PRIVATE KEY-----\nMHc'", "'<private key>"),
             ("a\x1b[2J\r\nb", "a\\u{1b}[2J\\r\nb"),
         ] {
             assert_eq!(printable(message), shown);
