@@ -459,6 +459,20 @@ tests:
         exp_samples:
           - {value: 1, labels: '{alertname="RaftkvBackupLacksPasswords", job="raftkv"}'}
 
+  - name: an operator forgets to enable authentication again
+    interval: 1m
+    input_series:
+      - series: 'raftkv_problem{job="raftkv", instance="a", name="AuthenticationOff"}'
+        values: 1x20
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 5m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 15m
+        exp_samples:
+          - {value: 1, labels: '{alertname="RaftkvAuthenticationOff", job="raftkv"}'}
+
   - name: the first backup never happens
     interval: 1m
     input_series:

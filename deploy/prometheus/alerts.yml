@@ -383,6 +383,15 @@ groups:
           summary: "Member {{ $labels.member }} of {{ $labels.job }} could not continue the backups if it became the leader."
           runbook_url: docs/troubleshooting.md#backupmisconfigured
 
+      - alert: RaftkvAuthenticationOff
+        expr: max by (namespace, job) (raftkv_problem{name="AuthenticationOff"})
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.job }} has users, but does not check their permissions."
+          runbook_url: docs/troubleshooting.md#authenticationoff
+
       - alert: RaftkvBackupLacksPasswords
         expr: max by (namespace, job) (raftkv_problem{name="BackupLacksPasswords"})
         for: 10m

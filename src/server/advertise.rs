@@ -40,7 +40,12 @@ impl Advertised {
     pub fn new(config: &Config, id: MemberId, own_urls: &[PeerUrl], ports: &Ports) -> io::Result<Self> {
         let addresses = ports.http_addresses()?;
         let reachable = addresses.iter().find(|address| !address.ip().is_loopback());
-        let client_url = client_url(*reachable.unwrap_or(&addresses[0]), own_urls);
+        let mut local = *reachable.unwrap_or(&addresses[0]);
+        // Without --listen, the port follows the peer URL's host, whose address may change.
+        if config.listen.is_none() && !own_urls.iter().all(PeerUrl::is_loopback) {
+            local.set_ip(Ipv4Addr::UNSPECIFIED.into());
+        }
+        let client_url = client_url(local, own_urls);
         let default_redis_address = ports.redis_address()?.map(|local| redis_address(local, own_urls));
         let redis_address = config.advertise_redis.clone().or(default_redis_address);
 

@@ -12,8 +12,8 @@ use raftkv_front_end::Api;
 use raftkv_front_end::http::options::Options;
 use raftkv_http::Starting;
 use raftkv_log::internal::WaitReason;
-use raftkv_log::{PeerUrl, Startup};
-use raftkv_net::{Listener, Port, Tls, duplicate};
+use raftkv_log::{Options as LogOptions, PeerUrl};
+use raftkv_net::{BindError, Listener, OwnAddresses, Port, Tls, bind_missing, duplicate};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -28,9 +28,11 @@ use super::error::Error;
 pub struct StartingPorts<'a> {
     config: &'a Config,
     tls: &'a Tls,
-    /// Whether the settings put this member on loopback. This is only a guess, because the log may
+    /// The interfaces that follow from the settings. This is only a guess, because the log may
     /// record different peer URLs.
-    expects_local: bool,
+    expected: Interfaces,
+    /// The addresses of [`Interfaces::Own`] besides loopback. The log finds them.
+    own_addresses: OwnAddresses,
     /// When the start counts as slow.
     slow_at: Instant,
     bound: Option<Ports>,
@@ -40,13 +42,19 @@ pub struct StartingPorts<'a> {
 }
 
 impl<'a> StartingPorts<'a> {
-    pub fn new(config: &'a Config, tls: &'a Tls, startup: &Startup) -> Self {
-        let expects_local = is_local(&startup.advertise.clone().unwrap_or_else(|| startup.seeds()));
+    pub fn new(config: &'a Config, tls: &'a Tls, options: &mut LogOptions) -> Self {
+        let own_addresses = OwnAddresses::default();
+        if config.listen.is_none() && is_restricted(config, tls) {
+            options.client_addresses = Some(own_addresses.clone());
+        }
+        let startup = &options.startup;
+        let expected = Interfaces::choose(config, tls, &startup.advertise.clone().unwrap_or_else(|| startup.seeds()));
         let slow_at = Instant::now() + config.request_timeout;
         StartingPorts {
             config,
             tls,
-            expects_local,
+            expected,
+            own_addresses,
             slow_at,
             bound: None,
             rejecting: None,
@@ -58,7 +66,7 @@ impl<'a> StartingPorts<'a> {
     pub async fn bind(&mut self) -> Result<&Ports, Error> {
         let ports = match self.bound.take() {
             Some(ports) => ports,
-            None => Ports::bind(self.config, self.expects_local).await?,
+            None => Ports::bind(self.config, self.expected, &self.own_addresses).await?,
         };
         Ok(self.bound.insert(ports))
     }
@@ -96,23 +104,40 @@ impl<'a> StartingPorts<'a> {
         step_result.map_err(Into::into)
     }
 
-    /// Returns the ports for a member with these peer URLs. Rebinds them if `expects_local` has
-    /// turned out to be wrong.
+    /// Returns the ports for a member with these peer URLs. Rebinds them if the guess has turned
+    /// out to be wrong.
     pub async fn finish(mut self, own_urls: &[PeerUrl]) -> Result<Ports, Error> {
         drop(self.rejecting);
-        let is_local = is_local(own_urls);
+        let interfaces = Interfaces::choose(self.config, self.tls, own_urls);
         // Ports on the wrong interfaces are closed here, before the new ones are bound.
-        if let Some(ports) = self.bound.take()
-            && is_local == self.expects_local
+        if let Some(mut ports) = self.bound.take()
+            && interfaces == self.expected
         {
+            bind_missing(&mut ports.http).await.map_err(port_error)?;
             return Ok(ports);
         }
-        Ports::bind(self.config, is_local).await
+        Ports::bind(self.config, interfaces, &self.own_addresses).await
     }
 }
 
-fn is_local(urls: &[PeerUrl]) -> bool {
-    urls.iter().all(PeerUrl::is_loopback)
+/// Where the HTTP port listens without `--listen`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Interfaces {
+    /// Loopback, and the network of the member's own peer URLs if the port accepts plaintext.
+    Own,
+    All,
+}
+
+impl Interfaces {
+    fn choose(config: &Config, tls: &Tls, own_urls: &[PeerUrl]) -> Self {
+        let is_local = own_urls.iter().all(PeerUrl::is_loopback);
+        if is_local || is_restricted(config, tls) { Interfaces::Own } else { Interfaces::All }
+    }
+}
+
+/// Returns whether the HTTP port must stay off the interfaces that no flag names.
+fn is_restricted(config: &Config, tls: &Tls) -> bool {
+    tls.accepts_plaintext(Port::Client) && !config.listens_on_all_interfaces
 }
 
 /// Client ports that are bound but not yet served.
@@ -125,14 +150,14 @@ pub struct Ports {
 }
 
 impl Ports {
-    async fn bind(config: &Config, is_local: bool) -> Result<Self, Error> {
+    async fn bind(config: &Config, interfaces: Interfaces, own: &OwnAddresses) -> Result<Self, Error> {
         let redis = match &config.listen_redis {
             Some(address) => Some(bind("--listen-redis", address).await?),
             None => None,
         };
         let plain = bind_each("--listen-plain", config.listen_plain.as_deref().unwrap_or_default()).await?;
         let metrics = bind_each("--listen-metrics", config.listen_metrics.as_deref().unwrap_or_default()).await?;
-        Ok(Ports { http: http(config, is_local).await?, plain, metrics, redis })
+        Ok(Ports { http: http(config, interfaces, own).await?, plain, metrics, redis })
     }
 
     /// Rejects HTTP requests until the guard is dropped.
@@ -217,38 +242,20 @@ impl Clients {
     }
 }
 
-/// Binds the HTTP port, on loopback only if all of this member's peer URLs are on loopback.
-async fn http(config: &Config, is_local: bool) -> Result<Vec<Listener>, Error> {
+async fn http(config: &Config, interfaces: Interfaces, own: &OwnAddresses) -> Result<Vec<Listener>, Error> {
     if let Some(addresses) = &config.listen {
         return bind_each("--listen", addresses).await;
     }
-    if is_local {
-        return loopback(config.port).await;
+    if interfaces == Interfaces::Own {
+        return own.bind(config.port).await.map_err(port_error);
     }
     let bound = raftkv_net::bind_all(config.port).await;
     let all = bound.map_err(|source| Error::Bind { flag: "--port", address: config.port.to_string(), source })?;
     Ok(vec![all])
 }
 
-/// Binds a port at 127.0.0.1 and, on a machine with IPv6, at ::1.
-async fn loopback(port: u16) -> Result<Vec<Listener>, Error> {
-    loop {
-        let ipv4 = bind_loopback(&format!("127.0.0.1:{port}")).await?;
-        let bound = ipv4.local_addr().map_err(Error::Runtime)?.port();
-        match bind_loopback(&format!("[::1]:{bound}")).await {
-            Ok(ipv6) => return Ok(vec![ipv4, ipv6]),
-            // The machine has no IPv6.
-            Err(Error::Bind { source, .. }) if source.kind() != io::ErrorKind::AddrInUse => return Ok(vec![ipv4]),
-            // The port that the kernel chose for IPv4 is in use for IPv6: try another.
-            Err(_) if port == 0 => {}
-            Err(error) => return Err(error),
-        }
-    }
-}
-
-async fn bind_loopback(address: &str) -> Result<Listener, Error> {
-    let bound = raftkv_net::bind(address).await;
-    bound.map_err(|source| Error::Bind { flag: "--port", address: address.to_owned(), source })
+fn port_error(BindError { address, source }: BindError) -> Error {
+    Error::Bind { flag: "--port", address: address.to_string(), source }
 }
 
 async fn bind_each(flag: &'static str, addresses: &[String]) -> Result<Vec<Listener>, Error> {

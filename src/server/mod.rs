@@ -6,6 +6,7 @@
 mod advertise;
 mod certificates;
 mod directory_advice;
+mod earlier_backups;
 mod error;
 mod etcd_directory;
 mod listen;

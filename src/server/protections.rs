@@ -3,6 +3,9 @@
 //! A *protection* is TLS between members, TLS for clients, or a client CA. The file `secured` in
 //! the data directory lists those that the member has used. If an operator later drops the secret
 //! from a systemd unit, the member refuses to start instead of accepting unauthenticated clients.
+//!
+//! The file also tells when a store with data first gets a secret, and must enable authentication.
+//! It then has an additional line until that is done, so that a crash in between loses nothing.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -12,6 +15,7 @@ use std::{fs, io};
 use raftkv_backup::member_directory::SECURED;
 use raftkv_base::blocking;
 use raftkv_config::Config;
+use raftkv_log::internal::ApplicationFiles;
 use raftkv_log::{DiskError, PeerUrl, Prepared};
 use raftkv_net::{Port, Tls};
 use raftkv_store::{Service, Store};
@@ -23,12 +27,36 @@ use super::listen::Ports;
 
 const AUTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The line that says that the member has yet to enable authentication.
+const AUTH_PENDING: &str = "enable-auth\n";
+
 /// The protections of this start, and those that the data directory records.
 pub struct Protections {
     /// The content of the file: one line for each protection.
     recorded: String,
     /// The content that this start writes.
     next: String,
+    /// Whether this start has a secret and rejects plaintext.
+    wants_auth: bool,
+}
+
+/// The duty to enable authentication in a store that had no TLS before.
+pub struct PendingAuth {
+    files: ApplicationFiles,
+    /// The content of the file afterwards.
+    next: String,
+}
+
+impl PendingAuth {
+    /// Enables authentication once no voter accepts plaintext.
+    pub async fn run(self, service: Service) {
+        let record = async move {
+            if let Err(error) = self.files.write(SECURED, self.next.into_bytes()).await {
+                warn!(%error, "cannot record that authentication was enabled, so the next start will enable it again");
+            }
+        };
+        service.secure_store(record).await;
+    }
 }
 
 impl Protections {
@@ -62,22 +90,30 @@ impl Protections {
                 next += &format!("{token}\n");
             }
         }
-        Ok(Protections { recorded, next })
+        Ok(Protections { recorded, next, wants_auth: wants_auth(config) })
     }
 
-    /// Updates the file in the data directory that the `log` has opened.
-    pub async fn record(self, log: &mut Prepared<Store>) -> Result<(), Error> {
-        if self.next == self.recorded {
-            return Ok(());
+    /// Updates the file in the data directory that the `log` has opened. A member that joins or heals
+    /// gets no [`PendingAuth`], because its cluster may have authentication off on purpose.
+    pub async fn record(self, log: &mut Prepared<Store>) -> Result<Option<PendingAuth>, Error> {
+        let gets_secret = self.recorded.is_empty() && self.wants_auth;
+        let is_pending = log.has_resumed() && (gets_secret || self.recorded.contains(AUTH_PENDING));
+        let content = self.next.clone() + if is_pending { AUTH_PENDING } else { "" };
+        if content != self.recorded {
+            log.write_file(SECURED, content.into_bytes()).await.map_err(Error::Secured)?;
+            info!(
+                protections = ?Vec::from_iter(self.next.lines()),
+                "recorded the TLS settings in the data directory; turning one off will require --allow-plain"
+            );
         }
-        let written = log.write_file(SECURED, self.next.clone().into_bytes()).await;
-        written.map_err(Error::Secured)?;
-        info!(
-            protections = ?Vec::from_iter(self.next.lines()),
-            "recorded the TLS settings in the data directory; turning one off will require --allow-plain"
-        );
-        Ok(())
+        Ok((is_pending && self.wants_auth).then(|| PendingAuth { files: log.files(), next: self.next }))
     }
+}
+
+/// Returns whether the member enables authentication by itself. With `--allow-plain`, the operator is
+/// securing a running cluster, whose clients have no credentials yet.
+pub fn wants_auth(config: &Config) -> bool {
+    config.has_secret() && config.requires_certificate()
 }
 
 /// Tells the operator who can reach this member, and warns about each protection that is missing.

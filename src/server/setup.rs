@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use futures_util::FutureExt;
+use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use raftkv_backup as backup;
 use raftkv_base::blocking;
@@ -16,6 +17,7 @@ use raftkv_log::{Handle, Options, Prepared, internal};
 use raftkv_memory_budget::Budget;
 use raftkv_net::{Port, PortLimits, Tls};
 use raftkv_process::MemoryLimit;
+use raftkv_store::settings::Setting;
 use raftkv_store::{HEADROOM_DIVISOR, Service, Store, settings};
 use tokio::runtime;
 use tokio_util::task::AbortOnDropHandle;
@@ -28,8 +30,8 @@ use super::etcd_directory::UsableDirectory;
 use super::listen::{Clients, Ports, StartingPorts};
 use super::memory::Meter;
 use super::parts::StopBackups;
-use super::protections::{self, Protections};
-use super::{RunningMember, memory, resources, temporary};
+use super::protections::{self, PendingAuth, Protections};
+use super::{RunningMember, earlier_backups, memory, resources, temporary};
 use crate::logging;
 
 const READING: &str = "reading the data directory";
@@ -51,6 +53,8 @@ pub struct Setup {
     /// The directory of the log and the snapshots, which [`Setup::open`] finds. With `raftkv etcd`,
     /// it is below the data directory, and may be on another disk.
     store_dir: OnceLock<PathBuf>,
+    /// What [`Setup::open`] has left for [`Setup::start_store`] to do.
+    pending_auth: Mutex<Option<PendingAuth>>,
 }
 
 impl Setup {
@@ -79,6 +83,7 @@ impl Setup {
             tls,
             raft_runtime,
             store_dir,
+            pending_auth: Mutex::default(),
         })
     }
 
@@ -89,7 +94,10 @@ impl Setup {
         if config.temporary {
             temporary::bind_peer_port(&mut options)?;
         }
-        let mut ports = StartingPorts::new(config, tls, &options.startup);
+        let mut ports = StartingPorts::new(config, tls, &mut options);
+        if let Some(schedule) = config.backups.schedule().map_err(Error::Usage)? {
+            options.bootstrap_check = Some(earlier_backups::check(schedule.location, &config.data_dir()));
+        }
 
         let directory = self.prepare_data_dir(&mut options, &mut ports).await?;
         let protections = ports.try_during(READING, Protections::check(config, &options.data_dir, tls)).await?;
@@ -103,7 +111,7 @@ impl Setup {
         let opening = self.raft_runtime.spawn(opening);
         let mut log =
             ports.try_during("opening the WAL or waiting for the cluster", blocking::finished(opening)).await?;
-        ports.try_during(WRITING, protections.record(&mut log)).await?;
+        *self.pending_auth.lock() = ports.try_during(WRITING, protections.record(&mut log)).await?;
         ports.try_during(WRITING, blocking::run(move || directory.record_store())).await?;
         let ports = ports.finish(log.own_urls()).await?;
 
@@ -155,7 +163,7 @@ impl Setup {
         let Setup { config, shares, .. } = self;
         tokio::spawn(settings::log_changes(log.watch_settings()));
         let is_new_member = internal::is_new_member(&log);
-        let service = Service::new(log.id(), log, config.max_value_bytes as usize)
+        let mut service = Service::new(log.id(), log, config.max_value_bytes as usize)
             .lacks_users(is_new_member)
             // Password hashing must fit into the headroom, the part of the memory limit that stays
             // free. Hashing allocates memory faster than closing connections can free it.
@@ -163,9 +171,11 @@ impl Setup {
                 config.etcd.drop_in.map(|drop_in| drop_in.logins).unwrap_or_default(),
                 shares.memory_bytes / HEADROOM_DIVISOR,
             )
-            // With --allow-plain, the operator is securing a running cluster, and enables
-            // authentication later.
-            .auth_in_new_cluster(config.has_secret() && config.requires_certificate());
+            .auth_in_new_cluster(protections::wants_auth(config));
+        if let Some(pending) = self.pending_auth.lock().take() {
+            service = service.auth_in_existing_store();
+            tokio::spawn(pending.run(service.clone()));
+        }
         let background = service.clone();
         tokio::spawn(async move { background.run().await });
         tokio::spawn(service.clone().lead());
@@ -228,6 +238,8 @@ impl Setup {
         let mut options = self.config.log_options(self.shares.log_bytes, self.tls.clone());
         options.settings.extend(self.shares.shared_settings(&self.config));
         options.settings.extend(self.config.backups.shared_settings());
+        let accepts_plaintext = [Port::Client, Port::Peer].into_iter().any(|port| self.tls.accepts_plaintext(port));
+        options.settings.insert(settings::ACCEPTS_PLAINTEXT.to_owned(), Setting::new(accepts_plaintext.into()));
         options.find_copies = backup::member_directory::find_copies;
         options
     }

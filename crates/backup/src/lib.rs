@@ -66,7 +66,7 @@ pub use self::listing::restore_point::RestorePoint;
 pub use self::listing::scan::TargetScan;
 pub use self::reading::catalog::Catalog;
 pub use self::reading::local::{LocalBackup, LocalChain};
-pub use self::reading::{fetch, inspect, restore, timelines};
+pub use self::reading::{fetch, first_start, inspect, restore, timelines};
 pub use self::storage::bucket::Bucket;
 pub use self::storage::location::{Location, S3Url};
 pub use self::storage::partial_file::PartialFile;

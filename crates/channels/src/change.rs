@@ -200,6 +200,9 @@ pub enum Conflict {
     TooOld { newest: u32, used: u32 },
     #[error("member {id} has too little memory to become a voter: {why}")]
     TooSmall { id: MemberId, why: TooSmall },
+    /// Only the peer port reports this.
+    #[error("authentication is enabled, and root has not added this machine to the cluster")]
+    NotAdded,
     /// Only `Handle::add_member` reports this. It is never sent to a peer.
     #[error("member {0} already exists at another URL; choose an unused ID")]
     IdInUse(MemberId),

@@ -85,8 +85,8 @@ pub struct Config {
 
     /// This member's position in --cluster, from 1 [default: found by host name or address]
     ///
-    /// With --id, a majority of the list can bootstrap a new cluster. Without it, that takes all
-    /// members, which is safer under a service manager.
+    /// A new cluster waits for all members of the list. With --id, and with all peer URLs on
+    /// loopback, a majority is enough.
     #[arg(long, value_name = "ID", value_parser = value(id), help_heading = "Membership")]
     pub id: Option<MemberId>,
 
@@ -142,8 +142,8 @@ pub struct Config {
 
     /// Client port; 0 selects a free port
     ///
-    /// The server listens on all interfaces, or only on loopback if all its peer URLs are on
-    /// loopback.
+    /// The server listens on loopback, and at the addresses of its own peer URLs. If the port
+    /// requires TLS and a peer URL is not on loopback, the server listens on all interfaces.
     #[arg(long, value_name = "PORT", default_value = "9121", value_parser = number(0..=u16::MAX))]
     #[arg(default_value_if("temporary", "true", "0"), help_heading = "Addresses")]
     pub port: u16,
@@ -468,6 +468,7 @@ impl Config {
             files: self.snapshot_keep,
             memory_bytes_max,
         };
+        options.listens_on_all_interfaces = self.listens_on_all_interfaces;
         options.tls = tls;
         options
     }

@@ -177,6 +177,7 @@ pub fn change(failure: ChangeFailure) -> Status {
             Conflict::LowerPriority { .. }
             | Conflict::TooOld { .. }
             | Conflict::TooSmall { .. }
+            | Conflict::NotAdded
             | Conflict::JoinerUnreachable(_)
             | Conflict::ReplacementInProgress(_) => precondition(&conflict.to_string()),
         },

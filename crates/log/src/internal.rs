@@ -16,7 +16,9 @@ use tokio::sync::{mpsc, oneshot};
 
 pub use crate::data_dir::ReplayHook;
 use crate::handle::Handle;
+pub use crate::options::BootstrapCheck;
 use crate::options::{Options, StartError};
+pub use crate::prepared::ApplicationFiles;
 use crate::prepared::Prepared;
 pub use crate::startup::environment::WaitReason;
 pub use crate::startup::local_urls;

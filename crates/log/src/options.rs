@@ -1,15 +1,15 @@
 //! Startup options and errors.
 
-use std::io;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
 use raftkv_channels::{ChangeFailure, Conflict};
 use raftkv_cluster::settings::{LowCaps, MemberSettings, TooSmall};
 use raftkv_cluster::{ClusterId, Member, MemberId, PeerUrl};
-use raftkv_net::Tls;
+use raftkv_net::{OwnAddresses, Tls};
 use raftkv_node as node;
 use raftkv_node::SnapshotPolicy;
 use raftkv_wal as wal;
@@ -59,6 +59,27 @@ pub struct Options {
     /// that the member has set aside.
     #[doc(hidden)]
     pub find_copies: fn(&Path) -> Vec<PathBuf>,
+    /// Whether a peer URL with a host name opens the peer port on all interfaces even without TLS,
+    /// as suits a container. By default, such a port listens only on the network of that name.
+    pub listens_on_all_interfaces: bool,
+    /// If set, this receives the machine's addresses on the network of the member's peer URLs, for
+    /// the program's client port. The member waits to start until they are known.
+    #[doc(hidden)]
+    pub client_addresses: Option<OwnAddresses>,
+    /// Keeps this member and its peers from bootstrapping a cluster, but not from joining one.
+    #[doc(hidden)]
+    pub bootstrap_check: Option<BootstrapCheck>,
+}
+
+/// Returns why a new cluster must not be bootstrapped now, if there is a reason. A member with an
+/// empty directory calls it several times per second, so it must not block.
+#[derive(Clone)]
+pub struct BootstrapCheck(pub Arc<dyn Fn() -> Option<String> + Send + Sync>);
+
+impl fmt::Debug for BootstrapCheck {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("BootstrapCheck")
+    }
 }
 
 /// How a member finds its address and its cluster. The default is a single node on loopback.
@@ -73,7 +94,8 @@ pub struct Startup {
     pub members: Vec<Member>,
     /// The ID of this member's entry. `None` finds the entry by host name or local address.
     ///
-    /// With an ID, a majority of the list can bootstrap a cluster. Otherwise all must be up.
+    /// A bootstrap needs all listed members. With an ID, and with all URLs on loopback, a majority
+    /// is enough.
     pub id: Option<MemberId>,
     /// If set, the member never bootstraps a cluster. It also looks for one at these URLs.
     pub join: Option<Vec<PeerUrl>>,
@@ -106,9 +128,8 @@ impl Startup {
 
     /// Returns the startup of the member with entry `id` in `members`.
     ///
-    /// A majority of the list can then bootstrap a cluster. If that majority later loses its disks
-    /// while the other members are down, it bootstraps a second, empty cluster. Without an ID, that
-    /// cannot happen.
+    /// If all URLs are on loopback, a majority of the list can then bootstrap a cluster, as in
+    /// raftexample. Members on several machines wait until all of them are up.
     pub fn cluster(id: MemberId, members: Vec<Member>) -> Self {
         Startup { id: Some(id), members, ..Startup::default() }
     }
@@ -140,6 +161,9 @@ impl Options {
             tls: Tls::default(),
             peer_listener: None,
             find_copies: |_| Vec::new(),
+            listens_on_all_interfaces: false,
+            client_addresses: None,
+            bootstrap_check: None,
         }
     }
 

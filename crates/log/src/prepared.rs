@@ -78,12 +78,7 @@ impl<S: StateMachine> Prepared<S> {
             metrics,
         };
 
-        let environment = RealEnvironment::new(
-            &options.startup,
-            options.tls.clone(),
-            options.peer_listener.take(),
-            wait_reason.clone(),
-        );
+        let environment = RealEnvironment::new(&mut options, wait_reason.clone());
         let started: Started<S> = tokio::select! {
             biased;
             started = startup::open(&options.startup, &options.settings, &data_dir, &environment) => started?,
@@ -112,6 +107,12 @@ impl<S: StateMachine> Prepared<S> {
         &self.started.own_urls
     }
 
+    /// Returns whether the data directory held a member's log before this start, or was restored.
+    #[doc(hidden)]
+    pub fn has_resumed(&self) -> bool {
+        self.started.has_resumed
+    }
+
     /// Sets the name and the client URLs that this member advertises. The default name is
     /// `member-ID`.
     pub fn describe(&mut self, name: String, client_urls: Vec<ClientUrl>) {
@@ -133,7 +134,28 @@ impl<S: StateMachine> Prepared<S> {
     ///
     /// Fails on a disk error.
     pub async fn write_file(&mut self, name: &'static str, content: Vec<u8>) -> Result<(), DiskError> {
-        let DataDir { disk, path, .. } = self.data_dir.clone();
+        self.files().write(name, content).await
+    }
+
+    /// Returns what [`Prepared::write_file`] needs, for use while the member runs.
+    #[doc(hidden)]
+    pub fn files(&self) -> ApplicationFiles {
+        ApplicationFiles(self.data_dir.clone())
+    }
+}
+
+/// Writes the application's files in the data directory, which stays locked until this is dropped.
+#[derive(Clone)]
+pub struct ApplicationFiles(DataDir);
+
+impl ApplicationFiles {
+    /// Like [`Prepared::write_file`].
+    ///
+    /// # Errors
+    ///
+    /// Fails on a disk error.
+    pub async fn write(&self, name: &'static str, content: Vec<u8>) -> Result<(), DiskError> {
+        let DataDir { disk, path, .. } = self.0.clone();
         blocking::run(move || replace_file(disk.as_ref(), &path, name, &content)).await
     }
 }

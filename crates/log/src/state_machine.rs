@@ -121,6 +121,13 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
         0
     }
 
+    /// Returns whether a machine needs permission to join: a member's certificate, or an entry in
+    /// the member list. By default, every machine that reaches the peer port may join.
+    #[doc(hidden)]
+    fn restricts_joins(&self) -> bool {
+        false
+    }
+
     /// Returns the format that a command requires, or `None` if it cannot be decoded.
     ///
     /// The leader calls this for each command before appending it to the log. If your encoder only

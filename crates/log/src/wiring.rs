@@ -48,7 +48,7 @@ impl<S: StateMachine> Prepared<S> {
     /// Panics outside of a Tokio runtime.
     pub fn start(self) -> Result<Replica<S>, StartError> {
         let Prepared { options, data_dir, started, environment, profile, raft_runtime } = self;
-        let Started { opened, members, own_urls, monitor } = started;
+        let Started { opened, members, own_urls, monitor, .. } = started;
         let DirectoryIdentity { member: id, bootstrap_hash, .. } = opened.identity;
         debug!(
             id = id.0,
@@ -81,6 +81,7 @@ impl<S: StateMachine> Prepared<S> {
             tls: tls.clone(),
             snapshots: Arc::new(SnapshotDirectory(opened.snapshots.clone())),
             metrics: data_dir.metrics.clone(),
+            join_policy: None,
         };
 
         let stop_transport = CancellationToken::new();
@@ -89,8 +90,13 @@ impl<S: StateMachine> Prepared<S> {
             WireOptions { node, own_urls, tls, ..defaults },
             // If the disk hangs, the log thread may outlive the node. Its events are then dropped.
             |wal, events| Writer::spawn(wal, move |event| drop(events.send(event))),
-            |_, events| {
+            |handle, events| {
                 let _entered = raft_runtime.enter();
+                let join_policy = Some(join_policy(handle.clone(), options.startup.replaces_etcd));
+                let transport = transport::Settings { join_policy, ..transport };
+                if let Some(network) = environment.take_network() {
+                    tokio::spawn(stop_transport.clone().run_until_cancelled_owned(network.follow()));
+                }
                 let listeners = environment.take_listeners();
                 tokio::spawn(monitor.run(environment, events.clone()));
                 Box::new(Transport::start(transport, listeners, members, events, stop_transport.clone()))
@@ -113,6 +119,21 @@ impl<S: StateMachine> Prepared<S> {
         let applier = tokio::spawn(applier.run(commit_channel));
         Ok(Replica::new(handle, node, applier, replaced, stop))
     }
+}
+
+/// Returns the rule for a machine that the cluster does not list. While the state restricts joins,
+/// the machine needs a member's certificate. With etcd's flags, even that is not enough, as in etcd.
+fn join_policy<S: StateMachine>(handle: Handle<S>, replaces_etcd: bool) -> transport::JoinPolicy {
+    Arc::new(move |has_certificate| {
+        let handle = handle.clone();
+        Box::pin(async move {
+            if has_certificate && !replaces_etcd {
+                return Ok(true);
+            }
+            // The read is linearizable, because a member that lags may not know the restriction.
+            handle.read(|state| !state.restricts_joins()).await
+        })
+    })
 }
 
 /// The connected parts of a member. The caller runs the node and the applier as two tasks.

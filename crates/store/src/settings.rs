@@ -23,6 +23,8 @@ pub const BACKUP_RETENTION: &str = "backup-retention";
 /// 0 if the member allows unencrypted backups, or else 1. The flag is inverted because the largest
 /// value among the voters takes effect, and that must be the safe choice.
 pub const BACKUP_ALLOW_PLAINTEXT: &str = "backup-allow-plaintext";
+/// 1 if the member's client port or peer port accepts connections without TLS, or else 0.
+pub const ACCEPTS_PLAINTEXT: &str = "accepts-plaintext";
 
 /// A setting's name, and the function that formats its values.
 type Definition = (&'static str, fn(u64) -> String);

@@ -56,6 +56,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft::eraftpb::Message;
+use raftkv_channels::Rejection;
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::status::PeerStatus;
 use raftkv_cluster::{ClusterId, LogSummary, Member, MemberId, PeerUrl, Process};
@@ -112,7 +113,13 @@ pub struct Settings {
     pub tls: Tls,
     pub metrics: Arc<Metrics>,
     pub snapshots: Arc<dyn SnapshotFiles>,
+    /// With `None`, every machine may join.
+    pub join_policy: Option<JoinPolicy>,
 }
+
+/// Decides whether a machine that the cluster does not list may join. The argument says whether the
+/// machine has presented a member's certificate.
+pub type JoinPolicy = Arc<dyn Fn(bool) -> Pin<Box<dyn Future<Output = Result<bool, Rejection>> + Send>> + Send + Sync>;
 
 impl Transport {
     /// Serves peers on `listeners` and connects to `peers`, until `shutdown` is cancelled or

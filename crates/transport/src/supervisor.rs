@@ -247,6 +247,7 @@ mod tests {
             urls: vec![],
             metrics: Arc::default(),
             snapshots: Arc::new(NoSnapshots),
+            join_policy: None,
         };
         let supervisor = PeerSupervisor::new(Shared::new(settings, mpsc::channel(1).0, CancellationToken::new()));
         let add_unlisted = |id| {

@@ -2,13 +2,14 @@
 //! twice, and every member catches up.
 
 mod dead_voters;
+mod earlier_backups;
 pub mod healing;
 mod joining;
 mod rejections;
 mod replaced;
 mod small_clusters;
 mod stale_dns;
-mod startup;
+pub mod startup;
 
 use std::collections::BTreeMap;
 use std::fs;

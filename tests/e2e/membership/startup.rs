@@ -14,7 +14,7 @@ use crate::machines::{publish_names, remove_address, set_address, shell_on, thre
 use crate::requirements::require_mount_namespace;
 
 pub const NAMES: &str = "--cluster=http://kv-0:9021,http://kv-1:9021,http://kv-2:9021";
-const ADDRESSES: &str = "--cluster=http://10.0.0.1:9021,http://10.0.0.2:9021,http://10.0.0.3:9021";
+pub const ADDRESSES: &str = "--cluster=http://10.0.0.1:9021,http://10.0.0.2:9021,http://10.0.0.3:9021";
 /// A waiting member responds to clients only after the request timeout.
 const SHORT_TIMEOUT: &str = "--request-timeout=500ms";
 
@@ -71,7 +71,7 @@ fn pods_find_their_entries_before_names_resolve() {
     let list = NAMES.replace(":9021", ".kv.default.svc:9021");
     let Some(mut cluster) = three_machines(&[&list]) else { return };
     cluster.nodes.iter_mut().for_each(Node::start);
-    cluster.nodes.iter().for_each(|node| node.wait_logged("a new cluster needs 3 of its 3 members", 1));
+    cluster.nodes.iter().for_each(|node| node.wait_logged(".kv.default.svc does not resolve", 1));
     publish_names(&cluster, ".kv.default.svc");
     cluster.nodes.iter().for_each(Node::wait_ready);
     assert_eq!(ids(&cluster), [1, 2, 3]);

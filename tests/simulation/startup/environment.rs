@@ -78,7 +78,7 @@ impl World {
 
     /// Runs raft and the monitor after the startup, as the server does.
     fn serve(&mut self, host: u64, started: Started<Store>, data_dir: &DataDir) -> Result<(), StartError> {
-        let Started { opened, members, own_urls, monitor } = started;
+        let Started { opened, members, own_urls, monitor, .. } = started;
         if let Err(why) = self.check_start(host, &opened) {
             self.oracle.fail(why);
         }

@@ -7,6 +7,7 @@
 
 pub mod catalog;
 pub mod fetch;
+pub mod first_start;
 pub mod inspect;
 pub mod local;
 pub mod restore;

@@ -12,7 +12,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use raftkv_base::counted;
 use raftkv_log::discovery::{ClusterView, DiscoveryError, Report};
 use raftkv_log::offline::{self, LockedDir, Salvaged};
-use raftkv_log::{ClusterId, ListenError, Member, MemberId, PeerUrl, StartError, Tls, WalError};
+use raftkv_log::{ClusterId, ListenError, Member, MemberId, PeerUrl, StartError, StateMachine, Tls, WalError};
 use raftkv_store::backup::{InvalidSnapshot, State, Store, read_key_count, read_revision, read_snapshot};
 use raftkv_store::moment::Time;
 use tokio::task::JoinSet;
@@ -212,6 +212,14 @@ pub fn restore_etcd(
     let store = Store::from(state);
     offline::create(&store, members, data_dir, own)?;
     Ok(summarize(store.expect_loaded()))
+}
+
+/// Creates the data directory of a new cluster without any keys. Its revision jumps ahead as after a
+/// restore, because clients may know the revisions of an earlier cluster.
+pub fn create_empty(data_dir: &Path, own: Member, first: FirstRevision) -> Result<(), Error> {
+    let mut store = Store::initial(offline::CREATED.index);
+    begin_new_cluster(store.expect_loaded_mut(), first)?;
+    Ok(offline::create(&store, Vec::new(), data_dir, own)?)
 }
 
 /// Returns the `--bump-revision` that takes etcd past all revisions of the exported cluster.

@@ -508,8 +508,10 @@ impl Startup {
         self.check_peers_are_new(own, directory, &listed, survey)?;
 
         let count = listed.len();
-        // A majority is enough if the flags give this member's ID. Otherwise all must be reachable.
-        let needed = if self.id.is_some() { quorum(count) } else { count };
+        // An unreachable machine may have the only copy of the data, so all members must respond.
+        // The exception is raftexample's walkthrough, which has IDs and stays on one machine.
+        let is_local = listed.iter().flat_map(|entry| &entry.urls).all(PeerUrl::is_loopback);
+        let needed = if self.id.is_some() && is_local { quorum(count) } else { count };
         let is_reachable =
             |entry: &&Member| entry.id == own.id || entry.urls.iter().any(|url| survey.is_reachable(url, &own.urls));
         if listed.iter().filter(is_reachable).count() < needed {
@@ -524,6 +526,8 @@ impl Startup {
         if !survey.has_listened && !own.urls.iter().all(PeerUrl::is_loopback) {
             return wait(PeerWithData, "checking for an existing cluster before bootstrapping a new one");
         }
+        // This comes last, because its advice to restore is wrong while a member may have data.
+        check_no_obstacle(survey)?;
         Ok(StartupStep::Create { id: own.id, cluster_id: None, initial_members: listed.clone(), members: listed })
     }
 
@@ -607,6 +611,21 @@ fn check_no_earlier_cluster(
              and move their data directories aside"
         };
         return wait(PeerWithData, why);
+    }
+    Ok(())
+}
+
+/// Checks that neither this member's program nor a peer's forbids a bootstrap. A peer counts, because
+/// it may be the only one that has mounted the backups.
+fn check_no_obstacle(survey: &Survey) -> Result<(), Blocked> {
+    if let Some(obstacle) = &survey.obstacle {
+        return wait(PeerWithData, obstacle);
+    }
+    for (url, response) in &survey.responses {
+        if let Ok(Report::Empty(EmptyDirectory { forbids_bootstrap: true, .. })) = response {
+            let why = format!("{url} cannot rule out backups of an earlier cluster; see the status of that member");
+            return wait(PeerWithData, why);
+        }
     }
     Ok(())
 }

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use raftkv_channels::{ChangeFailure, JoinRequest};
 use raftkv_cluster::discovery::{ClusterView, DiscoveryError, Report};
 use raftkv_cluster::{Member, MemberId, PeerUrl};
-use raftkv_net::{Listener, Port, Tls};
+use raftkv_net::{Listener, OwnAddresses, Port, Tls};
 use raftkv_transport as transport;
 use raftkv_transport::{InboundPeers, StartupPort};
 use tokio::sync::watch;
@@ -21,8 +21,9 @@ use tracing::debug;
 use super::address::Machine;
 use super::decision::WaitsFor;
 use super::listen::{adopt, listen, local_urls, routed_url};
+use super::own_network::OwnNetwork;
 use super::survey::Survey;
-use crate::options::{StartError, Startup};
+use crate::options::{BootstrapCheck, Options, StartError, Startup};
 
 /// How long a member listens for former peers. By default, they reconnect at least every 2 s.
 pub const LISTEN_PERIOD: Duration = Duration::from_secs(3);
@@ -34,6 +35,21 @@ pub type WaitReason = watch::Sender<Option<String>>;
 pub trait Environment: Clone + Send + Sync + 'static {
     /// Checks which of `urls` lead to this machine, and finds its route to the `join` URLs.
     fn machine(&self, urls: Vec<PeerUrl>, join: &[PeerUrl]) -> impl Future<Output = Machine> + Send;
+
+    /// Finds the addresses at which the ports without TLS listen for `own_urls`. `members` come
+    /// from the log. The error says why the member must wait. Call this before [`Self::listen`].
+    fn find_network(
+        &self,
+        _own_urls: &[PeerUrl],
+        _members: &[Member],
+    ) -> impl Future<Output = Result<(), String>> + Send {
+        async { Ok(()) }
+    }
+
+    /// Returns why the program forbids a bootstrap at the moment, if it does.
+    fn bootstrap_obstacle(&self) -> Option<String> {
+        None
+    }
 
     /// Serves `report` at `own_urls`, until the next call or until raft starts.
     fn listen(&self, own_urls: &[PeerUrl], report: Report) -> impl Future<Output = Result<(), StartError>> + Send;
@@ -106,23 +122,38 @@ pub struct RealEnvironment {
     has_fixed_port: bool,
     bound: Arc<Mutex<Option<Bound>>>,
     wait_reason: WaitReason,
+    own_addresses: OwnAddresses,
+    /// Whether the peer port listens at `own_addresses` if its URL has a host name.
+    restricts_peer_port: bool,
+    /// Whether the program's client port listens at `own_addresses`.
+    restricts_client_port: bool,
+    /// The result of the last [`Environment::find_network`], if a port depends on it.
+    network: Arc<Mutex<Option<OwnNetwork>>>,
+    bootstrap_check: Option<BootstrapCheck>,
 }
 
 impl RealEnvironment {
-    pub fn new(
-        flags: &Startup,
-        tls: Tls,
-        listener: Option<Arc<std::net::TcpListener>>,
-        wait_reason: WaitReason,
-    ) -> Self {
+    /// Takes the peer port's socket out of `options`, if they have one.
+    pub fn new(options: &mut Options, wait_reason: WaitReason) -> Self {
+        let listener = options.peer_listener.take();
+        let flags = &options.startup;
+        let tls = options.tls.clone();
+        let has_fixed_port = flags.listen.is_some() || listener.is_some();
         // etcd's flags may not name the member that has the data. So until raft starts, this member
         // accepts every host with a certificate from the peer CA, as etcd always does.
         tls.peer_names.set_accepts_all(flags.replaces_etcd);
         RealEnvironment {
             flags: flags.clone(),
+            own_addresses: options.client_addresses.clone().unwrap_or_default(),
+            restricts_peer_port: tls.accepts_plaintext(Port::Peer)
+                && !has_fixed_port
+                && !options.listens_on_all_interfaces,
+            restricts_client_port: options.client_addresses.is_some(),
+            network: Arc::default(),
+            bootstrap_check: options.bootstrap_check.clone(),
             tls,
             inbound_peers: InboundPeers::default(),
-            has_fixed_port: flags.listen.is_some() || listener.is_some(),
+            has_fixed_port,
             given: Arc::new(Mutex::new(listener)),
             bound: Arc::default(),
             wait_reason,
@@ -135,13 +166,21 @@ impl RealEnvironment {
         self.bound.lock().take().expect("startup has bound the peer port").port.into_listeners()
     }
 
+    /// Returns the network whose addresses the running member must keep current, if any.
+    pub fn take_network(&self) -> Option<OwnNetwork> {
+        self.network.lock().take()
+    }
+
     /// Binds the peer port, or adopts the socket from the options, and serves `report` there.
     async fn bind(&self, own_urls: &[PeerUrl], report: Report) -> Result<StartupPort, StartError> {
         let failed = |source| StartError::Bind { address: own_urls[0].authority(), source };
         let given = self.given.lock().take();
         let listeners = match given {
             Some(listener) => vec![adopt(&listener).map_err(failed)?],
-            None => listen(self.flags.listen.as_deref(), own_urls).await?,
+            None => {
+                let named = self.restricts_peer_port.then_some(&self.own_addresses);
+                listen(self.flags.listen.as_deref(), own_urls, named).await?
+            }
         };
         let addresses = Vec::from_iter(listeners.iter().filter_map(|listener| listener.local_addr().ok()));
         debug!(?addresses, "listening for peers");
@@ -161,6 +200,28 @@ impl Environment for RealEnvironment {
         let host_name = rustix::system::uname().nodename().to_string_lossy().into_owned();
         let routed_url = routed_url(join).await.map(|url| url.with_https(self.is_https()));
         Machine { host_name, local_urls: local_urls(urls).await, routed_url }
+    }
+
+    async fn find_network(&self, own_urls: &[PeerUrl], members: &[Member]) -> Result<(), String> {
+        let restricts_peer_port = self.restricts_peer_port && own_urls.iter().any(PeerUrl::has_name);
+        let flags = match (self.restricts_client_port, restricts_peer_port) {
+            (true, true) => "--listen and --listen-peer",
+            (true, false) => "--listen",
+            (false, true) => "--listen-peer",
+            (false, false) => return Ok(()),
+        };
+        let mut other_urls = BTreeSet::from_iter(self.flags.seeds());
+        other_urls.extend(members.iter().flat_map(|member| member.urls.clone()));
+        other_urls.retain(|url| !own_urls.contains(url));
+        let network =
+            OwnNetwork { own_urls: own_urls.to_vec(), other_urls, addresses: self.own_addresses.clone(), flags };
+        network.refresh().await?;
+        *self.network.lock() = Some(network);
+        Ok(())
+    }
+
+    fn bootstrap_obstacle(&self) -> Option<String> {
+        self.bootstrap_check.as_ref().and_then(|BootstrapCheck(check)| check())
     }
 
     async fn listen(&self, own_urls: &[PeerUrl], report: Report) -> Result<(), StartError> {

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use raftkv_cluster::PeerUrl;
-use raftkv_net::{Listener, resolve, source_address};
+use raftkv_net::{BindError, Listener, OwnAddresses, resolve, source_address};
 use tokio::net::{TcpListener, lookup_host};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -21,10 +21,13 @@ const PORTS_TRIED_MAX: usize = 100;
 
 /// Listens at `addresses`, or else at this member's own URLs.
 ///
-/// For a URL with a host name, the member listens on all interfaces, because the name's address may
-/// change while it runs. The name may also be unknown until a pod has started, or resolve to a NAT
-/// gateway or to 127.0.1.1.
-pub async fn listen(addresses: Option<&[String]>, own_urls: &[PeerUrl]) -> Result<Vec<Listener>, StartError> {
+/// For a URL with a host name, the member listens at `named`, or else on all interfaces. Those cover
+/// a name that is unknown until a pod has started, or that resolves to a NAT gateway.
+pub async fn listen(
+    addresses: Option<&[String]>,
+    own_urls: &[PeerUrl],
+    named: Option<&OwnAddresses>,
+) -> Result<Vec<Listener>, StartError> {
     let mut listeners = Vec::new();
     if let Some(addresses) = addresses {
         for address in addresses {
@@ -32,10 +35,15 @@ pub async fn listen(addresses: Option<&[String]>, own_urls: &[PeerUrl]) -> Resul
             listeners.push(bound.map_err(|source| StartError::Bind { address: address.to_owned(), source })?);
         }
     } else {
-        let mut wildcard_ports = BTreeSet::new();
+        let mut named_ports = BTreeSet::new();
         for url in own_urls.iter().filter(|url| url.has_name()) {
-            let is_new_port = wildcard_ports.insert(url.port());
+            let is_new_port = named_ports.insert(url.port());
             if !is_new_port {
+                continue;
+            }
+            if let Some(named) = named {
+                let failed = |BindError { address, source }| StartError::Bind { address: address.to_string(), source };
+                listeners.extend(named.bind(url.port()).await.map_err(failed)?);
                 continue;
             }
             info!(
@@ -64,7 +72,7 @@ pub fn adopt(listener: &std::net::TcpListener) -> io::Result<Listener> {
 }
 
 /// Returns the addresses of a URL, or none if the lookup fails.
-async fn look_up(url: &PeerUrl) -> Vec<SocketAddr> {
+pub(super) async fn look_up(url: &PeerUrl) -> Vec<SocketAddr> {
     match timeout(LOOKUP_TIMEOUT, resolve(&url.authority())).await {
         Ok(Ok(found)) => found,
         Ok(Err(_)) | Err(_) => Vec::new(),
@@ -74,7 +82,7 @@ async fn look_up(url: &PeerUrl) -> Vec<SocketAddr> {
 /// Whether an address is local.
 ///
 /// With the sysctl `ip_nonlocal_bind`, any address can be bound, so this also checks the routes.
-fn is_own(ip: IpAddr) -> bool {
+pub(super) fn is_own(ip: IpAddr) -> bool {
     let Ok(socket) = UdpSocket::bind((ip, 0)) else { return false };
     match ip.to_canonical() {
         // There is no route from a foreign IPv4 address. Connecting a UDP socket only looks up the
@@ -140,7 +148,7 @@ mod tests {
     async fn served(hosts: &[&str]) -> Vec<String> {
         let free = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().port();
         let urls = hosts.iter().map(|host| PeerUrl::parse(&format!("http://{host}:{free}")).unwrap());
-        let listeners = listen(None, &urls.collect::<Vec<_>>()).await.unwrap();
+        let listeners = listen(None, &urls.collect::<Vec<_>>(), None).await.unwrap();
         listeners.iter().map(|listener| listener.local_addr().unwrap().ip().to_string()).collect()
     }
 

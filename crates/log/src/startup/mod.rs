@@ -14,6 +14,7 @@ pub mod decision;
 pub mod environment;
 mod listen;
 pub mod monitor;
+mod own_network;
 pub mod survey;
 
 use std::collections::BTreeSet;
@@ -59,6 +60,8 @@ pub struct Started<S> {
     pub members: Vec<Member>,
     pub own_urls: Vec<PeerUrl>,
     pub monitor: Monitor,
+    /// Whether the directory had data, as opposed to a bootstrap, a join or healing.
+    pub has_resumed: bool,
 }
 
 /// Opens or creates the data directory. Waits for as long as starting would be unsafe.
@@ -70,7 +73,7 @@ pub async fn open<S: StateMachine>(
 ) -> Result<Started<S>, StartError> {
     environment.trust_hosts(&[]);
     let mut opener = Opener::new(flags, settings, data_dir, environment);
-    let OpenedMember { mut opened, members, mut own_urls } = match opener.open::<S>().await {
+    let OpenedMember { mut opened, members, mut own_urls, has_resumed } = match opener.open::<S>().await {
         Ok(opened) => opened,
         Err(error) => {
             if let Some(mark) = error.mark() {
@@ -83,7 +86,7 @@ pub async fn open<S: StateMachine>(
     opened.replay.advertise(&own_urls).map_err(StartError::OwnUrls)?;
 
     let monitor = new_monitor(flags, &opened, &own_urls);
-    Ok(Started { opened, members, own_urls, monitor })
+    Ok(Started { opened, members, own_urls, monitor, has_resumed })
 }
 
 /// Returns the monitor that continues discovery once the member runs.
@@ -157,6 +160,7 @@ struct OpenedMember<S> {
     opened: Opened<S>,
     members: Vec<Member>,
     own_urls: Vec<PeerUrl>,
+    has_resumed: bool,
 }
 
 /// The state of one start, which lasts across its attempts.
@@ -220,6 +224,7 @@ impl<'a, E: Environment> Opener<'a, E> {
         let report = Report::Loading { directory_id: identity.directory_id, boot: self.boot };
         if !self.flags.members.is_empty()
             && let Ok(own) = self.flags.identify(&self.machine(&[]).await)
+            && self.environment.find_network(&own.urls, &[]).await.is_ok()
             && let Err(error) = self.environment.listen(&own.urls, report).await
         {
             debug!(%error, "cannot listen at the listed address; the log may have another one");
@@ -257,6 +262,9 @@ impl<'a, E: Environment> Opener<'a, E> {
                 Err(blocked) => self.wait(blocked).await?,
             }
         };
+        while let Err(why) = environment.find_network(&own_urls, &known.members).await {
+            self.wait(Blocked::Wait(WaitsFor::Address, why)).await?;
+        }
         environment.listen(&own_urls, Report::Loading { directory_id, boot }).await?;
 
         // At a new address, this directory may be a copy whose original still runs. That is
@@ -285,7 +293,7 @@ impl<'a, E: Environment> Opener<'a, E> {
             let newer = survey.newest_view(opened.replay.cluster_id(), opened.replay.applied());
             newer.map_or(&local, |view| &view.requirements).check_restart(self.settings)?;
         }
-        Ok(OpenedMember { opened, members: known.members, own_urls })
+        Ok(OpenedMember { opened, members: known.members, own_urls, has_resumed: true })
     }
 
     /// Waits until a member that was restored from a backup finds no sign that its old cluster
@@ -395,7 +403,7 @@ impl<'a, E: Environment> Opener<'a, E> {
                     let action =
                         if cluster_id.is_some() { "joined an existing cluster" } else { "bootstrapping a new cluster" };
                     info!("first start: {action}");
-                    return Ok(OpenedMember { opened, members, own_urls: own.urls });
+                    return Ok(OpenedMember { opened, members, own_urls: own.urls, has_resumed: false });
                 }
                 Ok(StartupStep::Join { url, member: Member { id, urls }, replaces }) => {
                     let directory = Some(JoinerDirectory { directory_id, command_format: S::newest_format() });
@@ -426,19 +434,19 @@ impl<'a, E: Environment> Opener<'a, E> {
     /// With a member list, each call looks the entry up again, because DNS may have been stale.
     /// Without one, later calls return `last`, so that the member keeps the port that it has bound.
     async fn identify(&mut self, last: &mut Option<Member>) -> Result<Member, StartError> {
-        if self.flags.members.is_empty()
-            && let Some(own) = last
-        {
-            return Ok(own.clone());
-        }
         loop {
-            match self.flags.identify(&self.machine(&[]).await) {
-                Ok(own) => {
-                    *last = Some(own.clone());
-                    return Ok(own);
-                }
-                Err(blocked) => self.wait(blocked).await?,
-            }
+            let identified = match last {
+                Some(own) if self.flags.members.is_empty() => Ok(own.clone()),
+                _ => self.flags.identify(&self.machine(&[]).await),
+            };
+            let blocked = match identified {
+                Ok(own) => match self.environment.find_network(&own.urls, &self.healing.peers).await {
+                    Ok(()) => return Ok(last.insert(own).clone()),
+                    Err(why) => Blocked::Wait(WaitsFor::Address, why),
+                },
+                Err(blocked) => blocked,
+            };
+            self.wait(blocked).await?;
         }
     }
 
@@ -451,7 +459,10 @@ impl<'a, E: Environment> Opener<'a, E> {
     ) -> Result<(EmptyDirectory, Survey), StartError> {
         let listed = self.flags.members.clone();
         let former_peers = self.collect_former_peers();
-        let directory = EmptyDirectory { directory_id, listed, has_seen_cluster, former_peers };
+        let may_bootstrap = self.flags.join.is_none() && !has_seen_cluster;
+        let obstacle = if may_bootstrap { self.environment.bootstrap_obstacle() } else { None };
+        let forbids_bootstrap = obstacle.is_some();
+        let directory = EmptyDirectory { directory_id, listed, has_seen_cluster, former_peers, forbids_bootstrap };
         self.environment.listen(&own.urls, Report::Empty(directory.clone())).await?;
         let survey = self.survey(self.flags.seeds(), &own.urls).await;
         let reported = survey.views().flat_map(|(_, view)| &view.members);
@@ -459,7 +470,7 @@ impl<'a, E: Environment> Opener<'a, E> {
 
         // More peers may have connected since the report.
         let former_peers = self.former_peers.iter().cloned().collect();
-        Ok((EmptyDirectory { former_peers, ..directory }, survey))
+        Ok((EmptyDirectory { former_peers, ..directory }, Survey { obstacle, ..survey }))
     }
 
     /// Collects the reports of the seeds, the former peers, and the peers in a healing member's
@@ -507,6 +518,10 @@ impl<'a, E: Environment> Opener<'a, E> {
                     "{url} is the address of member {id}, which the leader will replace once it finds that member \
                      unreachable"
                 )
+            }
+            Ok(Err(ChangeFailure::Conflict(conflict @ Conflict::NotAdded))) => {
+                let why = format!("{conflict}; to admit it, run `raftkv member add {}` as root", request.urls[0]);
+                return Blocked::Wait(WaitsFor::Operator, why);
             }
             // Clients see the message, and must not take this outcome for that of their own write.
             Ok(Err(ChangeFailure::Unknown)) => format!("the request to join through {url} has timed out"),

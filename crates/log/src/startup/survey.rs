@@ -22,6 +22,8 @@ pub struct Survey {
     pub has_listened: bool,
     /// The cluster in this member's old files, if it is rejoining because they are unsafe.
     pub former_cluster: Option<ClusterId>,
+    /// Why this member's program forbids a bootstrap, for example because it has found backups.
+    pub obstacle: Option<String>,
 }
 
 impl Survey {

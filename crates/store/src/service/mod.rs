@@ -130,6 +130,8 @@ pub struct Service {
     logins: Arc<Logins>,
     /// Whether this member must still enable authentication if the cluster turns out to be new.
     may_bootstrap_auth: Arc<AtomicBool>,
+    /// Whether it must still do so in an existing store. Requests wait here while one of them does.
+    is_being_secured: Arc<tokio::sync::Mutex<bool>>,
     /// Whether this member is new, and has yet to catch up with its cluster.
     lacks_users: Arc<Preemptible<AtomicBool>>,
     audit: Arc<Audit>,
@@ -165,6 +167,7 @@ impl Service {
             poll_writes: Arc::default(),
             logins: Logins::new(LoginPolicy::default(), u64::MAX),
             may_bootstrap_auth: Arc::default(),
+            is_being_secured: Arc::default(),
             lacks_users: Arc::default(),
             audit: Arc::default(),
             peer_reports: Arc::default(),
@@ -186,12 +189,6 @@ impl Service {
     /// limit.
     pub fn logins(self, policy: LoginPolicy, hashing_bytes_max: u64) -> Self {
         Service { logins: Logins::new(policy, hashing_bytes_max), ..self }
-    }
-
-    /// Sets whether a new cluster starts with authentication on, and with `root` without a
-    /// password.
-    pub fn auth_in_new_cluster(self, is_enabled: bool) -> Self {
-        Service { may_bootstrap_auth: Arc::new(is_enabled.into()), ..self }
     }
 
     /// Sets whether the member has yet to receive the cluster's users. Authentication is off in the

@@ -222,6 +222,10 @@ impl StateMachine for Store {
         self.expect_loaded().history_memory_bytes()
     }
 
+    fn restricts_joins(&self) -> bool {
+        self.auth().is_enabled()
+    }
+
     fn last_entry_time(&self) -> Timestamp {
         self.expect_loaded().log_time()
     }

@@ -67,6 +67,8 @@ pub enum ProblemKind {
     BackupTargetShared,
     /// Backups take the disk space that a member's log needs.
     BackupsFillingDisk,
+    /// A cluster with TLS has users, but does not check their permissions.
+    AuthenticationOff,
     /// A member's own certificate has expired.
     CertificateExpired,
     /// A member's own certificate is about to expire.
@@ -125,6 +127,7 @@ impl ProblemKind {
             | Self::MemoryTooSmall
             | Self::TooManyConnections
             | Self::VerificationFailing
+            | Self::AuthenticationOff
             | Self::TlsReloadFailing
             | Self::CertificateExpiring
             | Self::DiskFilling

@@ -56,6 +56,9 @@ pub struct EmptyDirectory {
     pub has_seen_cluster: bool,
     /// The members of an existing cluster that have connected to this process.
     pub former_peers: Vec<PeerUrl>,
+    /// Whether the process cannot rule out data outside the members' directories, such as backups.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub forbids_bootstrap: bool,
 }
 
 /// A cluster as one of its members knows it. A follower's view may be out of date.
@@ -120,6 +123,16 @@ impl ClusterView {
     /// Whether a member had one of these URLs before a restore or a recovery.
     pub fn had_member_at(&self, urls: &[PeerUrl]) -> bool {
         self.former_members.iter().any(|former| former.is_at(urls))
+    }
+
+    /// Whether the cluster expects a machine at these URLs: a member, a member that it has replaced,
+    /// or a former member.
+    ///
+    /// A joining machine must respond at a member's URL if it names one, and otherwise at any of its
+    /// URLs. In the second case, all of them must therefore be known.
+    pub fn expects(&self, urls: &[PeerUrl]) -> bool {
+        let was_listed = |url: &[PeerUrl]| self.replaced_at(url).is_some() || self.had_member_at(url);
+        self.member_at(urls).is_some() || urls.chunks(1).all(was_listed)
     }
 
     /// Returns the directory ID of the reporting member, or 0 if the view lacks it.

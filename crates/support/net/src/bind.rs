@@ -78,7 +78,7 @@ pub async fn bind_all(port: u16) -> io::Result<Listener> {
     }
 }
 
-fn listen(address: SocketAddr) -> io::Result<Listener> {
+pub(crate) fn listen(address: SocketAddr) -> io::Result<Listener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     // With SO_REUSEADDR, a restart need not wait until old connections have timed out. SO_REUSEPORT
     // is never set, because a second process could then bind the same port.

@@ -4,11 +4,14 @@
 //! descriptor, the port would stay in use meanwhile, and the kernel would accept connections that
 //! get no response. `shutdown` ends the listening for all copies.
 
+use std::collections::BTreeSet;
 use std::io;
+use std::net::IpAddr;
 use std::ops::Deref;
 use std::os::fd::AsFd;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rustix::io::Errno;
 use rustix::net::{Shutdown, accept, shutdown};
 use tokio::net::TcpListener;
@@ -19,6 +22,8 @@ pub struct Listener {
     socket: TcpListener,
     /// Whether the operator has exempted this address from the port's TLS.
     pub(crate) is_exempt: bool,
+    /// The addresses at which this port must listen besides loopback, if they may change.
+    pub(crate) follows: Option<OwnAddresses>,
     /// Counts this listener and its duplicates. The last one shuts the socket down. `None` for a
     /// socket that the caller has bound. Such a socket is never shut down, because the caller may
     /// still use other descriptors for it.
@@ -28,7 +33,7 @@ pub struct Listener {
 impl Listener {
     /// Wraps a socket that this crate has bound.
     pub(crate) fn owning(socket: TcpListener) -> Self {
-        Listener { socket, is_exempt: false, owners: Some(Arc::default()) }
+        Listener { socket, is_exempt: false, follows: None, owners: Some(Arc::default()) }
     }
 
     /// Exempts this address from the port's TLS.
@@ -53,7 +58,7 @@ impl Listener {
 
 impl From<TcpListener> for Listener {
     fn from(socket: TcpListener) -> Self {
-        Listener { socket, is_exempt: false, owners: None }
+        Listener { socket, is_exempt: false, follows: None, owners: None }
     }
 }
 
@@ -76,12 +81,27 @@ impl Drop for Listener {
     }
 }
 
+/// The addresses at which a member's peer URLs reach this machine. Clones share the set.
+#[derive(Debug, Clone, Default)]
+pub struct OwnAddresses(pub(crate) Arc<Mutex<BTreeSet<IpAddr>>>);
+
+impl OwnAddresses {
+    /// Replaces the set. Returns whether it has changed.
+    pub fn set(&self, addresses: BTreeSet<IpAddr>) -> bool {
+        let mut current = self.0.lock();
+        let has_changed = *current != addresses;
+        *current = addresses;
+        has_changed
+    }
+}
+
 /// Returns more handles for the same sockets. A port stays bound until all its handles are dropped.
 pub fn duplicate(listeners: &[Listener]) -> io::Result<Vec<Listener>> {
     let mut duplicates = Vec::new();
     for listener in listeners {
         let socket = TcpListener::from_std(listener.as_fd().try_clone_to_owned()?.into())?;
-        duplicates.push(Listener { socket, is_exempt: listener.is_exempt, owners: listener.owners.clone() });
+        let Listener { is_exempt, follows, owners, .. } = listener;
+        duplicates.push(Listener { socket, is_exempt: *is_exempt, follows: follows.clone(), owners: owners.clone() });
     }
     Ok(duplicates)
 }

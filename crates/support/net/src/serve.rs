@@ -9,6 +9,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use prometheus_client::metrics::gauge::Gauge;
+use raftkv_base::LogThrottle;
 use raftkv_base::WRITE_AGE_MAX;
 use tokio::net::TcpStream;
 use tokio::task::{JoinError, JoinSet, yield_now};
@@ -20,6 +21,7 @@ use super::acceptor::Acceptor;
 use super::limits::PortLimits;
 use super::listener::Listener;
 use super::open_connections::OpenConnections;
+use super::own_addresses::follow;
 use super::pause::{HEARTBEAT_INTERVAL, Heartbeat};
 use super::protocol::{ConnectionRejection, Protocol};
 use super::socket::Socket;
@@ -61,6 +63,7 @@ pub async fn serve<P: Protocol>(
     };
     let mut beats = interval(HEARTBEAT_INTERVAL);
     beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let bind_throttle = LogThrottle::default();
     // False while accepts fail, so that a series of failures is logged only once.
     let mut accepting = true;
     loop {
@@ -70,6 +73,7 @@ pub async fn serve<P: Protocol>(
             () = shutdown.cancelled() => break,
             _ = beats.tick() => {
                 connections.beat(&listeners);
+                follow(&mut listeners, &bind_throttle);
                 continue;
             }
             Some(ended) = connections.tasks.join_next() => {

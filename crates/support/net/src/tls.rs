@@ -88,6 +88,11 @@ impl Tls {
         self.credentials.borrow().secures(port)
     }
 
+    /// Returns whether the port serves connections without TLS.
+    pub fn accepts_plaintext(&self, port: Port) -> bool {
+        self.allows_plain || !self.secures(port)
+    }
+
     /// Returns the fingerprints of the secrets, starting with the one that signs.
     pub fn fingerprints(&self) -> Vec<String> {
         self.credentials.borrow().fingerprints.clone()

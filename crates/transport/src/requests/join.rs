@@ -5,8 +5,9 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use raftkv_channels::{ChangeFailure, ClusterChange};
+use raftkv_channels::{ChangeFailure, ClusterChange, Conflict};
 use raftkv_cluster::MemberId;
+use raftkv_cluster::discovery::ClusterView;
 use raftkv_net::Port;
 use tokio::sync::oneshot;
 use tracing::info;
@@ -15,6 +16,24 @@ use crate::events::PeerEvent;
 use crate::state::shared::Shared;
 
 type JoinOutcome = Option<Result<MemberId, ChangeFailure>>;
+
+/// Checks that the process at `address` may make a verified change, and audits a refusal.
+/// `has_certificate` says whether the process has presented a member's certificate.
+pub async fn check_permission(
+    shared: &Shared,
+    change: &ClusterChange,
+    view: &ClusterView,
+    address: SocketAddr,
+    has_certificate: bool,
+) -> Result<(), ChangeFailure> {
+    let (ClusterChange::Join(request), Some(policy)) = (change, &shared.join_policy) else { return Ok(()) };
+    if view.expects(&request.urls) || policy(has_certificate).await.map_err(ChangeFailure::Rejected)? {
+        return Ok(());
+    }
+    let failure = ChangeFailure::from(Conflict::NotAdded);
+    audit(shared, &change.with_https(shared.tls.secures(Port::Peer)), &Some(Err(failure.clone())), address);
+    Err(failure)
+}
 
 /// Passes a verified change from the process at `address` to the node. Returns the member's ID, or
 /// `None` if the node does not respond in time.

@@ -23,7 +23,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::call::CALL_BYTES_MAX;
-use super::join::reconfigure;
+use super::join::{check_permission, reconfigure};
 use super::receive_snapshot::receive_snapshot;
 use crate::connections::discover::{discover, verify_joiner};
 use crate::connections::ping::PingResponse;
@@ -129,15 +129,24 @@ async fn removal(shared: &Shared, headers: &HeaderMap) -> Option<PeerRejection> 
     shared.events.ask(|reply| PeerEvent::CheckRemoved { peer: id, log: sender.log, reply }).await?.err()
 }
 
+/// The remote end of a connection.
+#[derive(Clone, Copy)]
+struct Origin {
+    address: SocketAddr,
+    /// Whether it has presented a member's certificate, which every TLS handshake requires.
+    has_certificate: bool,
+}
+
 async fn serve_connection(supervisor: &Arc<PeerSupervisor>, connection: Connection, stop: CancellationToken) {
     // This fails if the peer has already disconnected.
     let Ok(from) = connection.peer_addr() else { return };
+    let origin = Origin { address: from, has_certificate: connection.is_tls() };
     let has_request = AtomicBool::new(false);
     let service = service_fn(|request| {
         has_request.store(true, Ordering::Relaxed);
         let supervisor = supervisor.clone();
         let stop = stop.clone();
-        async move { Ok::<_, Infallible>(respond(&supervisor, stop, from, request).await) }
+        async move { Ok::<_, Infallible>(respond(&supervisor, stop, origin, request).await) }
     });
     let served = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
@@ -167,15 +176,15 @@ async fn serve_connection(supervisor: &Arc<PeerSupervisor>, connection: Connecti
 async fn respond(
     supervisor: &Arc<PeerSupervisor>,
     connection: CancellationToken,
-    from: SocketAddr,
+    origin: Origin,
     request: Request<Incoming>,
 ) -> Response<PeerResponseBody> {
     let shared = &supervisor.shared;
     if is_too_old(request.headers()) && shared.old_peer_throttle.is_due() {
-        tracing::warn!(address = %from, "rejected a peer of raftkv 0.5 or older; upgrade all members to 0.6 first");
+        tracing::warn!(address = %origin.address, "rejected a peer of raftkv 0.5 or older; upgrade all members to 0.6 first");
     }
     let knows_profile = has_omitted_profile(request.headers());
-    let mut response = match route(supervisor, connection, from, request).await {
+    let mut response = match route(supervisor, connection, origin, request).await {
         Ok(response) => response,
         Err(error) => {
             shared.count_rejected(error.code());
@@ -193,7 +202,7 @@ async fn respond(
 async fn route(
     supervisor: &Arc<PeerSupervisor>,
     connection: CancellationToken,
-    from: SocketAddr,
+    origin: Origin,
     request: Request<Incoming>,
 ) -> Result<Response<PeerResponseBody>, RequestError> {
     let shared = &supervisor.shared;
@@ -215,7 +224,7 @@ async fn route(
         DISCOVERY => return Ok(json(&VersionedReport::from(Report::Member(view(shared).await?)))),
         JOIN => {
             check_host_and_version(request.headers())?;
-            return join(shared, from, request.into_body()).await;
+            return join(shared, origin, request.into_body()).await;
         }
         // Record the sender before any check, so that discovery also learns of a member that is
         // rejected below.
@@ -228,7 +237,7 @@ async fn route(
     let peer = supervisor.accept_peer(requester).await?;
     // Record the address before responding. If two peers connect at the same time, at least one of
     // them then finds the other's address in its response.
-    shared.address_hints.record_source(peer.id, from.ip(), incarnation);
+    shared.address_hints.record_source(peer.id, origin.address.ip(), incarnation);
     match path {
         STREAM => Ok(open_stream(shared, peer, connection).await),
         ENTRY_STREAM => {
@@ -268,7 +277,7 @@ async fn open_stream(
 /// Adds a joining member, or moves a running one. A retry after a timeout gets the same ID.
 async fn join(
     shared: &Arc<Shared>,
-    from: SocketAddr,
+    origin: Origin,
     body: Incoming,
 ) -> Result<Response<PeerResponseBody>, RequestError> {
     let body = read_body(shared, body, CALL_BYTES_MAX).await?;
@@ -276,7 +285,10 @@ async fn join(
     let view = view(shared).await?;
     let discover = |url| async move { discover(&shared.tls, &url).await };
     let response = match verify_joiner(join_request, &view, discover).await {
-        Ok(change) => reconfigure(shared, change, from).await.ok_or(RequestError::Timeout)?,
+        Ok(change) => match check_permission(shared, &change, &view, origin.address, origin.has_certificate).await {
+            Ok(()) => reconfigure(shared, change, origin.address).await.ok_or(RequestError::Timeout)?,
+            Err(failure) => Err(failure),
+        },
         Err(conflict) => Err(conflict.into()),
     };
     Ok(json(&response))

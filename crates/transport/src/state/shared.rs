@@ -25,7 +25,7 @@ use crate::protocol::handshake::LocalIdentity;
 use crate::protocol::header::Packet;
 use crate::protocol::stream_kind::StreamKind;
 use crate::snapshot::{RECEIVING_MAX, SENDING_MAX, SnapshotFiles};
-use crate::{IO_TIMEOUT, Settings};
+use crate::{IO_TIMEOUT, JoinPolicy, Settings};
 
 /// The memory limit of all request bodies. The listener rejects further requests with 503.
 pub const BODY_BYTES_MAX: usize = 64 << 20;
@@ -57,6 +57,7 @@ pub struct Shared {
     pub snapshots_receiving: Arc<Semaphore>,
     leader: watch::Sender<Option<MemberId>>,
     pub inbound_peers: InboundPeers,
+    pub join_policy: Option<JoinPolicy>,
     pub failed_join_throttle: LogThrottle,
     pub old_peer_throttle: LogThrottle,
     pub tls: Tls,
@@ -85,6 +86,7 @@ impl Shared {
             tasks: Tasks::new(stop),
             snapshot_files: settings.snapshots,
             connections: Gauge::default(),
+            join_policy: settings.join_policy,
             failed_join_throttle: LogThrottle::default(),
             old_peer_throttle: LogThrottle::default(),
             reversed_sender,

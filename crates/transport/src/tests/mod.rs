@@ -337,6 +337,7 @@ fn settings(id: u64, boot: u64, url: &PeerUrl, snapshots: Arc<dyn SnapshotFiles>
         urls: vec![url.clone()],
         metrics: Arc::default(),
         snapshots,
+        join_policy: None,
     }
 }
 

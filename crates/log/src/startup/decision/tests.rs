@@ -317,11 +317,33 @@ fn replaces(host: &str, logged: &str) -> Expected<StartupStep> {
 }
 
 #[test]
-fn bootstrap_needs_all_or_a_majority_with_id() {
-    check(without_id().empty("kv2").empty("kv3").decide(), bootstraps(NAMES));
-    check(without_id().empty("kv2").decide(), Waits("needs 3 of its 3"));
-    check(with_id().empty("kv2").decide(), bootstraps(NAMES));
-    check(with_id().decide(), Waits("needs 2 of its 3"));
+fn bootstrap_on_several_machines_needs_all() {
+    for facts in [without_id, with_id] {
+        check(facts().empty("kv2").empty("kv3").decide(), bootstraps(NAMES));
+        check(facts().empty("kv2").decide(), Waits("needs 3 of its 3"));
+    }
+}
+
+#[test]
+fn bootstrap_on_loopback_with_id_needs_a_majority() {
+    let local = "127.0.0.1 127.0.0.2 127.0.0.3";
+    let peer = Ok(Report::Empty(EmptyDirectory { listed: members(local), ..empty() }));
+    check(Facts::new(list(local).id(1)).response("127.0.0.2", peer).decide(), bootstraps(local));
+    check(Facts::new(list(local).id(1)).decide(), Waits("needs 2 of its 3"));
+}
+
+#[test]
+fn backups_block_only_a_bootstrap() {
+    let with_backups = || {
+        let mut facts = without_id();
+        facts.survey.obstacle = Some("restore the backups".to_owned());
+        facts
+    };
+    check(with_backups().empty("kv2").empty("kv3").decide(), Waits("restore the backups"));
+    check(with_backups().empty("kv2").decide(), Waits("needs 3 of its 3"));
+    check(with_backups().running(view(2, 2)).running(view(3, 2)).decide(), replaces("kv2", "kv1"));
+    let peer = Ok(Report::Empty(EmptyDirectory { forbids_bootstrap: true, ..empty() }));
+    check(without_id().empty("kv2").response("kv3", peer).decide(), Waits("kv3:9021 cannot rule out backups"));
 }
 
 #[test]
@@ -330,7 +352,7 @@ fn sign_of_data_blocks_bootstrap() {
     let unusable = Err(DiscoveryError::Unusable("412".to_owned()));
     check(majority().response("kv3", unusable).decide(), Waits("already has data: 412"));
     check(majority().response("kv3", Ok(Report::Loading { directory_id: 33, boot: 1 })).decide(), Waits("is loading"));
-    check(majority().just_started().decide(), Waits("checking for an existing cluster"));
+    check(majority().empty("kv3").just_started().decide(), Waits("checking for an existing cluster"));
     check(majority().called_by("kv3").decide(), Waits("kv3:9021 has data from an existing cluster"));
     check(majority().called_by("kv4").running(view(4, 4)).decide(), Waits("kv4:9021 belongs to an existing"));
     check(majority().has_seen_cluster().decide(), Waits("had a cluster"));

@@ -4,13 +4,10 @@
 //! and the store applies it.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-
-use raftkv_log::{Failure, Rejection};
 
 use crate::command::{Access, AuthChange, Bounds, Command, KEY_BYTES_MAX, KeyRange, PasswordHash, ROOT, is_valid_name};
 use crate::service::session::Guarded;
-use crate::service::{Consistency, Error, Result, Service, Session};
+use crate::service::{Consistency, Error, Result, Session};
 use crate::state::{Auth, AuthError, Requirement, Role, User, WorkLimit};
 
 /// Whether authentication is on.
@@ -81,31 +78,6 @@ impl Session<'_> {
         self.authorize(Requirement::RootTo(&change.to_string())).await?;
         validate(&change).map_err(|error| self.reject(error))?;
         Ok(self.write(Command::Auth(change.into()), None).await?.map(drop))
-    }
-}
-
-impl Service {
-    /// Enables authentication in a new cluster, if this member is configured to do so.
-    ///
-    /// This precedes the first write and the first linearizable read, so no client sees the cluster
-    /// without authentication.
-    pub(crate) async fn bootstrap_auth(&self) -> std::result::Result<(), Error> {
-        if !self.may_bootstrap_auth.load(Ordering::Acquire) {
-            return Ok(());
-        }
-        if self.log.read_stale(|store| store.summary().is_new) {
-            let command = Command::Auth(AuthChange::Bootstrap.into()).encode().expect("the command is small");
-            // If the store rejects the command, another member has been first. If the command's
-            // outcome is unknown, still report "not applied": the client's own request has not been
-            // proposed yet.
-            match Box::pin(self.log.write(command)).await {
-                Ok(_) => {}
-                Err(Failure::Rejected(rejection)) => return Err(Error::NotApplied(rejection)),
-                Err(Failure::Unknown) => return Err(Error::NotApplied(Rejection::NoLeader)),
-            }
-        }
-        self.may_bootstrap_auth.store(false, Ordering::Release);
-        Ok(())
     }
 }
 

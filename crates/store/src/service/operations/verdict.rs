@@ -10,9 +10,10 @@ use raftkv_log::health::{Delays, HealthReports};
 use raftkv_log::{Handle, MemberId, internal};
 use tokio::time::{Instant, sleep};
 
+use crate::command::ROOT;
 use crate::service::limits::quota::{self, AlarmCause};
 use crate::service::{Error, Hasher, Result, Service, Session};
-use crate::settings::{QUOTA_BYTES, format_bytes};
+use crate::settings::{ACCEPTS_PLAINTEXT, QUOTA_BYTES, format_bytes};
 use crate::state::{Requirement, State};
 use crate::state_machine::Store;
 use crate::verdict::{ClusterProblem, ProblemKind, Verdict, advise, judge};
@@ -96,6 +97,7 @@ impl Service {
         let mut reports = self.health_reports().await?;
         let own = reports.get_mut(&self.id).expect("a member always has its own report");
         own.problems.extend(self.quota_problem());
+        own.problems.extend(self.auth_problem());
         own.problems.extend(self.password_problem(shows_user_names));
         Ok((judge(self.id, &self.node_status().await?.members, &reports), reports))
     }
@@ -128,6 +130,21 @@ impl Service {
         let cause = format!("`etcdctl snapshot save` leaves out the passwords of {affected}");
         let action = "set each password again with `etcdctl user passwd`, which hashes it as etcd does";
         Some(ProblemKind::BackupLacksPasswords.problem(None, cause, action))
+    }
+
+    /// Reports users whose permissions have no effect, although all voters require TLS. `root` does
+    /// not count, because a cluster with a secret always has it.
+    fn auth_problem(&self) -> Option<ClusterProblem> {
+        let is_secured = self.log.read_settings(|settings| settings.agreed(ACCEPTS_PLAINTEXT)) == Some(0);
+        let has_unchecked_users =
+            |store: &Store| !store.auth().is_enabled() && store.auth().users().any(|(name, _)| name != ROOT);
+        (is_secured && self.log.read_stale(has_unchecked_users)).then(|| {
+            ProblemKind::AuthenticationOff.problem(
+                None,
+                "the cluster has users, but authentication is off, so every client that can connect may do everything",
+                "run `raftkv auth enable`, or delete the users if their permissions should not apply",
+            )
+        })
     }
 
     fn quota_problem(&self) -> Option<ClusterProblem> {

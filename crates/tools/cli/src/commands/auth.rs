@@ -6,10 +6,11 @@ use serde_json::json;
 
 use super::private_output::make_stdout_private;
 use super::{ClientCommand, CommandError, CommandGroup, Printer, Result};
+use crate::error::warn;
 
 const EXAMPLES: &str = "\
-While authentication is enabled, each request needs a user whose roles permit it. A cluster that is bootstrapped with a
-secret starts that way, and the secret identifies you as root.
+While authentication is enabled, each request needs a user whose roles permit it. A cluster enables it when it
+first runs with a secret and without --allow-plain, and the secret identifies you as root.
 
 Examples:
   Add the user root, and enable authentication:
@@ -34,6 +35,19 @@ pub enum AuthCommand {
     /// Use it in RAFTKV_TOKEN, or in the header `Authorization: Bearer TOKEN`. It works at every
     /// member, and expires after 1 hour without use.
     Token,
+}
+
+/// Tells the operator if the user or the permission that was just added has no effect yet.
+pub async fn warn_if_disabled(client: &Client) {
+    match client.is_auth_enabled().await {
+        Ok(true) => {}
+        Ok(false) => {
+            warn("users and permissions have no effect yet, because authentication is off; see `raftkv help auth`")
+        }
+        Err(error) => {
+            warn(format_args!("the change is applied, but cannot check whether authentication is on: {error}"))
+        }
+    }
 }
 
 impl ClientCommand for CommandGroup<AuthCommand> {

@@ -23,7 +23,8 @@ pub enum MemberCommand {
     /// Add a member before its first start, and print its ID
     ///
     /// A voter adds itself when it starts with --cluster or --join. Use this command for a learner,
-    /// or if the cluster does not yet accept the name in the new member's peer certificate.
+    /// if authentication is on and the members have no TLS, or if the cluster does not yet accept
+    /// the name in the new member's peer certificate.
     Add {
         /// The member's peer URL, like http://10.0.0.4:9021
         url: String,

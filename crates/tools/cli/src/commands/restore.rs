@@ -82,7 +82,12 @@ pub struct Restore {
     /// A single backup is a file or s3://BUCKET/KEY that --backup-to, `raftkv backup` or `etcdctl
     /// snapshot save` has written. It may also be member/snap/db of a stopped etcd. S3 settings
     /// come from the AWS_* variables.
-    url: OsString,
+    #[arg(required_unless_present = "empty")]
+    url: Option<OsString>,
+
+    /// Create an empty store, to start over although --backup-to has backups. It deletes none of them
+    #[arg(long, conflicts_with_all = ["url", "to", "keep_revision"])]
+    empty: bool,
 
     /// The data directory to create
     #[arg(long, value_name = "DIR")]
@@ -130,7 +135,8 @@ impl NewCluster {
 
 impl Restore {
     pub fn run(self) -> Result<()> {
-        let location = Location::parse(&self.url).map_err(CommandError::Usage)?;
+        let Some(url) = &self.url else { return self.create_empty() };
+        let location = Location::parse(url).map_err(CommandError::Usage)?;
         let mut is_local_etcd_snapshot = false;
         if let Location::Path(path) = &location {
             reject_etcd_directory(path)?;
@@ -157,8 +163,7 @@ impl Restore {
         let chain = block_on(self.access.fetch(&location, self.to.as_ref(), downloads));
         let chain = chain.map_err(CommandError::failed)?;
         let source = &chain.backup;
-        let own =
-            Member { id: MemberId(1), urls: vec![PeerUrl::parse(CLUSTER_DEFAULT).expect("the default is valid")] };
+        let own = only_member();
         // A *listed* source was chosen from a directory or a prefix of raftkv's own backups.
         let is_etcd_snapshot = !source.is_listed() && etcd_snapshot::is_snapshot(source.path());
         let summary = if is_etcd_snapshot {
@@ -171,7 +176,18 @@ impl Restore {
             }
             self.restore_backup(&chain, &target, own)?
         };
+        self.finish(&summary, is_etcd_snapshot)
+    }
 
+    fn create_empty(&self) -> Result<()> {
+        let _etcd_lock = self.lock_etcd_database()?;
+        restore::create_empty(&self.target()?, only_member(), self.first_revision()).map_err(CommandError::failed)?;
+        self.finish("created an empty store", false)
+    }
+
+    /// Puts the new store in its place, and prints the next steps.
+    fn finish(&self, summary: &str, is_etcd_snapshot: bool) -> Result<()> {
+        let member = self.data_dir.join(MEMBER);
         // `replace_member` converts a directory from the layout of version 0.3, where `member` is a
         // plain file. The other members still have that layout, so choose their steps first.
         let steps_for_old_layout = member.is_file().then(|| next_steps(&self.data_dir));
@@ -279,6 +295,7 @@ impl Restore {
         let replay = |state: &mut State| {
             chain.replay(state)?;
             warn(restore::describe_reached(state));
+            warn_if_auth_is_off(state);
             Ok(())
         };
         let first = self.first_revision();
@@ -294,6 +311,7 @@ impl Restore {
             warn(format_args!("warning: {warning}"));
         }
         self.check_newest(source.path(), state.revision())?;
+        warn_if_auth_is_off(&state);
         let auth = restore::summarize_auth(&state);
         let first = self.first_revision();
         let summary = restore::restore_etcd(state, members, target, own, first).map_err(CommandError::failed)?;
@@ -323,6 +341,17 @@ impl Restore {
             Err(error) => warn(format_args!("warning: cannot check {name} for later writes: {error}")),
         }
         Ok(())
+    }
+}
+
+/// Returns the new cluster's member. Its first start moves it to the peer URL in its flags.
+fn only_member() -> Member {
+    Member { id: MemberId(1), urls: vec![PeerUrl::parse(CLUSTER_DEFAULT).expect("the default is valid")] }
+}
+
+fn warn_if_auth_is_off(state: &State) {
+    if !state.auth().is_enabled() {
+        warn("the backup has authentication off; a member with a secret and without --allow-plain will enable it");
     }
 }
 

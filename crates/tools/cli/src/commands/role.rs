@@ -5,6 +5,7 @@ use clap::{Args, Subcommand};
 use raftkv_client::{Access, Client, Error, Permission, Range, Role as Listed};
 use serde_json::json;
 
+use super::auth::warn_if_disabled;
 use super::{ClientCommand, CommandError, CommandGroup, OutputFormat, Printer, Result};
 use crate::keys;
 use crate::printer::escape_line;
@@ -137,6 +138,7 @@ impl ClientCommand for CommandGroup<RoleCommand> {
                 let permission = Permission { access, keys: selection.keys()? };
                 client.grant_permission(&name, &permission).await?;
                 keys::warn_if_prefix(client, &permission.keys).await;
+                warn_if_disabled(client).await;
                 name
             }
             RoleCommand::Revoke { role: RoleNameArg { name }, selection } => {

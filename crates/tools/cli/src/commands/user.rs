@@ -6,6 +6,7 @@ use clap::{Args, Subcommand};
 use raftkv_client::{Client, User as Listed};
 use serde_json::json;
 
+use super::auth::warn_if_disabled;
 use super::{ClientCommand, CommandError, CommandGroup, OutputFormat, Printer, Result};
 use crate::password::PasswordSource;
 use crate::printer::escape_line;
@@ -102,6 +103,7 @@ impl ClientCommand for CommandGroup<UserCommand> {
             UserCommand::Add { login, no_password } => {
                 let password = if no_password { None } else { Some(login.password()?) };
                 client.add_user(&login.name, password.as_deref()).await?;
+                warn_if_disabled(client).await;
                 login.name
             }
             UserCommand::Delete(UserNameArg { name }) => {
@@ -114,6 +116,7 @@ impl ClientCommand for CommandGroup<UserCommand> {
             }
             UserCommand::Grant(Assignment { name, role }) => {
                 client.grant_role(&name, &role).await?;
+                warn_if_disabled(client).await;
                 name
             }
             UserCommand::Revoke(Assignment { name, role }) => {

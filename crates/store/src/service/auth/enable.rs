@@ -1,0 +1,146 @@
+//! Turns authentication on without an operator, for a member that has a secret.
+//!
+//! A new cluster starts with authentication on. A store that already has data gets it once, when it
+//! is *being secured*: its directory has never recorded TLS, and now starts with a secret. It waits
+//! until no voter accepts plaintext, because clients may have no credentials before that.
+//!
+//! For example, an operator restarts members 1, 2 and 3 without `--allow-plain`. Members 1 and 2
+//! find that member 3 still accepts plaintext, and only watch. Member 3 finds no such voter, and
+//! enables authentication before it serves its first request.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use raftkv_log::{Failure, Rejection};
+use tokio::time::sleep;
+use tracing::{debug, info};
+
+use crate::command::{AuthChange, Command, ROOT};
+use crate::service::{Error, Service, wait_until};
+use crate::settings::{ACCEPTS_PLAINTEXT, MemberSettings, SharedSettings};
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+impl Service {
+    /// Sets whether a new cluster starts with authentication on, and with `root` without a
+    /// password.
+    pub fn auth_in_new_cluster(self, is_enabled: bool) -> Self {
+        Service { may_bootstrap_auth: Arc::new(is_enabled.into()), ..self }
+    }
+
+    /// Makes this member enable authentication in an existing store, as soon as no other voter
+    /// accepts plaintext. The caller must also spawn [`Service::secure_store`].
+    pub fn auth_in_existing_store(self) -> Self {
+        // Even a stale read must wait for the decision.
+        Service { is_being_secured: Arc::new(true.into()), ..self }.auth_in_new_cluster(true).lacks_users(true)
+    }
+
+    /// Returns once this member has seen authentication on, and enables it if its turn comes.
+    ///
+    /// `on_announced` runs as soon as a restart may forget this task: authentication is on, or the
+    /// log shows that this member requires TLS, so that the last of the other voters will enable it.
+    pub async fn secure_store(&self, on_announced: impl Future<Output = ()>) {
+        let mut on_announced = Some(on_announced);
+        let mut settings = self.log.watch_settings();
+        loop {
+            let is_announced = settings.borrow_and_update().voters.get(&self.id).is_none_or(requires_tls);
+            let mut outcome = self.caught_up().await;
+            if outcome.is_ok() {
+                outcome = self.enable_auth_if_due().await;
+            }
+            if let Err(error) = outcome {
+                debug!(%error, "cannot enable authentication yet; retrying");
+                sleep(RETRY_INTERVAL).await;
+                continue;
+            }
+
+            let is_done = !*self.is_being_secured.lock().await;
+            if let Some(on_announced) = on_announced.take_if(|_| is_announced || is_done) {
+                on_announced.await;
+            }
+            if is_done {
+                return;
+            }
+            tokio::select! {
+                biased;
+                () = wait_until(&self.log, |store| store.auth().is_enabled()) => {
+                    *self.is_being_secured.lock().await = false;
+                }
+                Ok(()) = settings.changed() => {}
+            }
+        }
+    }
+
+    /// Enables authentication, if this member is configured to do so.
+    ///
+    /// This precedes the first write and the first linearizable read, so no client sees the cluster
+    /// without authentication.
+    pub(crate) async fn bootstrap_auth(&self) -> Result<(), Error> {
+        if !self.may_bootstrap_auth.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        // Boxed, so that these rare steps do not enlarge every request's future.
+        if self.log.read_stale(|store| store.summary().is_new) {
+            Box::pin(self.propose_auth(AuthChange::Bootstrap)).await?;
+        }
+        Box::pin(self.enable_auth_if_due()).await?;
+        self.may_bootstrap_auth.store(false, Ordering::Release);
+        Ok(())
+    }
+
+    /// Enables authentication if the store is being secured, and no other voter accepts plaintext.
+    /// Existing users keep their passwords.
+    async fn enable_auth_if_due(&self) -> Result<(), Error> {
+        if !*self.is_being_secured.lock().await {
+            return Ok(());
+        }
+        self.log.barrier().await.map_err(Error::NotApplied)?;
+        // Concurrent requests take turns, so that none proposes a change after `auth disable`.
+        let mut is_being_secured = self.is_being_secured.lock().await;
+        if !*is_being_secured {
+            return Ok(());
+        }
+        if !self.is_auth_enabled() {
+            let others_require_tls = |settings: &SharedSettings| {
+                settings.voters.iter().all(|(id, announced)| *id == self.id || requires_tls(announced))
+            };
+            if !self.log.read_settings(others_require_tls) {
+                return Ok(());
+            }
+            let root = || ROOT.to_owned();
+            self.propose_auth(AuthChange::AddUser { user: root(), password: None }).await?;
+            self.propose_auth(AuthChange::GrantRole { user: root(), role: root() }).await?;
+            self.propose_auth(AuthChange::Enable).await?;
+            // A client may have deleted `root` in between.
+            if !self.is_auth_enabled() {
+                return Err(Error::NotApplied(Rejection::Busy));
+            }
+            info!(
+                target: "audit",
+                event = "auth",
+                outcome = "ok",
+                "enable authentication, because the cluster now has a secret, and no voter accepts plaintext"
+            );
+        }
+        *is_being_secured = false;
+        Ok(())
+    }
+
+    /// Proposes a change, and waits until it is applied. The store rejects it if it is no longer
+    /// necessary, for example because another member has been first.
+    async fn propose_auth(&self, change: AuthChange) -> Result<(), Error> {
+        let command = Command::Auth(change.into()).encode().expect("the command is small");
+        match self.log.write(command).await {
+            Ok(_) => Ok(()),
+            Err(Failure::Rejected(rejection)) => Err(Error::NotApplied(rejection)),
+            // The client's own request has not been proposed yet, so it is still "not applied".
+            Err(Failure::Unknown) => Err(Error::NotApplied(Rejection::NoLeader)),
+        }
+    }
+}
+
+/// Returns whether a voter has announced that it rejects plaintext.
+fn requires_tls(announced: &MemberSettings) -> bool {
+    announced.get(ACCEPTS_PLAINTEXT).is_some_and(|setting| setting.value == 0)
+}

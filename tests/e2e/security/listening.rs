@@ -1,0 +1,111 @@
+//! Tests where a member listens without `--listen`, on machines with a private and a public interface.
+
+use std::fs;
+use std::net::{Ipv4Addr, TcpStream};
+
+use crate::harness::{Cluster, Node, must_run, wait_for, write_private};
+use crate::machines::{publish_names, set_address, shell, shell_on, three_machines};
+use crate::membership::startup::{ADDRESSES, NAMES, must_have_data, start_with_data};
+
+const PEER_PORT: u16 = 9021;
+
+/// Returns three machines that also have the addresses 10.9.0.1 to 10.9.0.3, with the default route.
+fn machines_with_public_addresses(flags: &[&str]) -> Option<Cluster> {
+    let cluster = three_machines(flags)?;
+    shell("ip link add wan up type bridge; ip address add 10.9.0.254/24 dev wan");
+    for (number, node) in cluster.nodes.iter().enumerate() {
+        shell(&format!("ip link add wan-{number} up master wan type veth peer eth1 netns kv-{number}"));
+        shell_on(node, &format!("ip link set eth1 up; ip address add {}/24 dev eth1", public_address(node)));
+        shell_on(node, "ip route add default via 10.9.0.254");
+    }
+    Some(cluster)
+}
+
+fn public_address(node: &Node) -> Ipv4Addr {
+    Ipv4Addr::new(10, 9, 0, node.id as u8)
+}
+
+/// Returns whether the client port and the peer port accept connections at an address.
+fn open_ports(node: &Node, address: Ipv4Addr) -> [bool; 2] {
+    [node.port, PEER_PORT].map(|port| TcpStream::connect((address, port)).is_ok())
+}
+
+fn must_be_private(cluster: &Cluster) {
+    for node in &cluster.nodes {
+        assert_eq!(open_ports(node, node.host), [true; 2], "{}", node.log());
+        assert_eq!(open_ports(node, public_address(node)), [false; 2], "{}", node.log());
+    }
+}
+
+/// Gives a member a `/etc/hosts` of its own, in which its name has these addresses.
+fn resolve_own_name_to(node: &mut Node, addresses: &[&str]) {
+    let own = format!("kv-{}", node.id - 1);
+    let shared = fs::read_to_string("/run/hosts").unwrap();
+    let others = shared.lines().filter(|line| !line.ends_with(&own)).map(str::to_owned);
+    let lines = Vec::from_iter(addresses.iter().map(|address| format!("{address} {own}")).chain(others));
+    fs::write(format!("/run/hosts-{own}"), lines.join("\n")).unwrap();
+    let script = format!("mount --bind /run/hosts-{own} /etc/hosts && exec \"$@\"");
+    node.launcher.extend(["unshare", "--mount", "sh", "-c", &script, "sh"].map(str::to_owned));
+}
+
+#[test]
+fn plaintext_stays_on_the_peer_urls_network() {
+    let Some(mut cluster) = machines_with_public_addresses(&[ADDRESSES]) else { return };
+    start_with_data(&mut cluster);
+    must_be_private(&cluster);
+
+    // A secret opens the client port only once plaintext is off.
+    let secret = cluster.root.path().join("secret");
+    write_private(&secret, &must_run(&["secret", "new"]));
+    for (flags, is_public) in [(&[ADDRESSES, "--allow-plain"][..], false), (&[ADDRESSES], true)] {
+        cluster.nodes.iter_mut().for_each(Node::kill);
+        for node in &mut cluster.nodes {
+            node.secret = Some(secret.clone());
+            node.set_flags(flags);
+        }
+        cluster.start_all();
+        assert_eq!(open_ports(&cluster.nodes[0], public_address(&cluster.nodes[0])), [is_public, false]);
+    }
+}
+
+/// One machine is a Debian installation, and another has a stale record of itself.
+#[test]
+fn misleading_host_name_finds_the_private_network() {
+    let Some(mut cluster) = machines_with_public_addresses(&[NAMES]) else { return };
+    publish_names(&cluster, "");
+    resolve_own_name_to(&mut cluster.nodes[1], &["127.0.1.1"]);
+    resolve_own_name_to(&mut cluster.nodes[2], &["10.0.0.77"]);
+    start_with_data(&mut cluster);
+    must_be_private(&cluster);
+    must_have_data(&cluster);
+}
+
+#[test]
+fn name_behind_nat_asks_for_listen_addresses() {
+    let list = "--cluster=http://kv-0:9021";
+    let Some(mut cluster) = machines_with_public_addresses(&[list, "--request-timeout=500ms"]) else { return };
+    fs::write("/run/hosts", "10.77.0.1 kv-0\n").unwrap();
+    let node = &mut cluster.nodes[0];
+    node.start();
+    node.wait_logged("kv-0 resolves to 10.77.0.1, which does not identify one network", 1);
+    node.wait_logged("set --listen and --listen-peer", 1);
+    assert_eq!(open_ports(node, public_address(node)), [false; 2]);
+
+    node.kill();
+    node.set_flags(&[list, &format!("--listen=0.0.0.0:{}", node.port), "--listen-peer=0.0.0.0:9021"]);
+    node.start();
+    node.wait_ready();
+}
+
+#[test]
+fn running_member_follows_its_new_address() {
+    let Some(mut cluster) = machines_with_public_addresses(&[NAMES]) else { return };
+    publish_names(&cluster, "");
+    start_with_data(&mut cluster);
+    set_address(&mut cluster.nodes[2], 13);
+    publish_names(&cluster, "");
+    let moved = &cluster.nodes[2];
+    wait_for("both ports at the new address", || (open_ports(moved, moved.host) == [true; 2]).then_some(()));
+    must_be_private(&cluster);
+    must_have_data(&cluster);
+}
