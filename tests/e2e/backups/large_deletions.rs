@@ -5,24 +5,24 @@ use super::wait_archived;
 use crate::harness::Cluster;
 use crate::shell::Shell;
 
-/// The history holds 32 MiB.
+/// The history holds 32 MiB, and half of that is left for the writes of an undo.
 #[test]
 fn deletion_asks_only_if_nothing_could_undo_it() {
     let mut cluster = Cluster::with_flags(1, &["--history-bytes=32MiB"]);
     cluster.start_all();
     let (shell, node) = (Shell::new(&cluster), &cluster.nodes[0]);
-    for key in (0..28).map(|n| format!("app/fits/{n}")).chain((0..6).map(|n| format!("app/more/{n}"))) {
+    for key in (0..14).map(|n| format!("app/fits/{n}")).chain((0..6).map(|n| format!("app/more/{n}"))) {
         node.must_put(&key, vec![b'v'; 1 << 20]);
     }
-    shell.must_fail("del app/ --prefix", 2, &["could not be undone", "add --yes"]);
-    assert_eq!(shell.must_run("del app/fits/ --prefix").trim(), "28");
+    shell.must_fail("del app/ --prefix", 2, &["might not be reversible", "add --yes"]);
+    assert_eq!(shell.must_run("del app/fits/ --prefix").trim(), "14");
     node.must_put("later", "write");
-    shell.must_run("undo 36 --prefix app/fits/0 --yes --timeout 30s");
-    (1..28).for_each(|n| node.must_put(&format!("app/fits/{n}"), vec![b'v'; 1 << 20]));
+    shell.must_run("undo 22 --prefix app/fits/0 --yes --timeout 30s");
+    (1..14).for_each(|n| node.must_put(&format!("app/fits/{n}"), vec![b'v'; 1 << 20]));
     shell.must_fail("del --all", 2, &["add --yes"]);
 
     schedule(&mut cluster, &["--history-bytes=32MiB"]);
-    assert_eq!(shell.must_run("del app/ --prefix").trim(), "34");
+    assert_eq!(shell.must_run("del app/ --prefix").trim(), "20");
     let revision = &wait_archived(&cluster.nodes[0])["revision"];
     shell.must_run(&format!("undo {revision} --prefix app/more/0 --from backups --yes --timeout 30s"));
     assert_eq!(cluster.nodes[0].must_get("app/more/0").len(), 1 << 20);

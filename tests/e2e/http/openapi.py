@@ -189,7 +189,10 @@ def keys():
     ]
     call(200, "POST", "txn", {"if": [{"key": "a", "exists": True}], "then": writes})
     call(204, "DELETE", "kv/n")
-    call(200, "DELETE", "kv?prefix=text")
+    deleted = call(200, "DELETE", "kv?prefix=text&if_reversible=true")["revision"]
+    call(200, "POST", f"undo?revision={deleted}&prefix=text")
+    call(200, "POST", f"undo?revision={deleted - 2}&dry_run=true&exclude_leased=true")
+    call(409, "POST", f"undo?revision={deleted - 2}")
     call(200, "GET", "history")
     call(200, "GET", "history?key=a&limit=1")
     call(200, "GET", "watch?revision=1&prev=true&wait=1s")
@@ -212,6 +215,7 @@ def leases_and_locks(lease):
     call(200, "POST", f"locks/binary?lease={lease}&value=%FF")
     call(409, "POST", f"locks/job?lease={other}&wait=1ms")
     call(200, "GET", "locks/job")
+    call(200, "GET", "locks")
     call(204, "DELETE", f"locks/job?lease={lease}")
     call(204, "DELETE", f"leases/{lease}")
     call(404, "GET", f"leases/{lease}")
@@ -249,6 +253,7 @@ def users():
         credentials["Authorization"] = f"Bearer {token}"
         call(status, "PUT", "kv/a", "v")
         call(200, "GET", "auth")
+        call(200, "GET", "auth/whoami")
     call(200, "GET", "history?key=a")
     for target in ["roles/app/permissions?prefix=app/", "users/ann/roles/app", "users/ann", "roles/app", "auth/tokens"]:
         call(204, "DELETE", target)

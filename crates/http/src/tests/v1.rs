@@ -339,7 +339,7 @@ async fn txn_runs_nested_txn() {
     let mut nested = r#"{"if": [{"key": "a", "exists": true}]}"#.to_owned();
     (0..10).for_each(|_| nested = format!(r#"{{"then": [{{"txn": {nested}}}]}}"#));
     assert_eq!(client.v1("POST", "txn", "", &nested).await.status, 200);
-    let many = [r#"{"get": {"key": "a"}}"#; 65].join(",");
+    let many = [r#"{"get": {"key": "a"}}"#; 5001].join(",");
     let too_many = format!(r#"{{"then": [{many}, {{"txn": {{"then": [{many}]}}}}]}}"#);
     assert_eq!(client.v1("POST", "txn", "", &too_many).await.status, 413);
 }

@@ -12,6 +12,7 @@
 //! audit.rs        who did what                   leader_entries.rs  the leader's own entries
 //! watch/          delivers changes to watchers   backup_source.rs   serves scheduled backups
 //! check_timer.rs  paces background checks        renewals/          leases in the leader's memory
+//! undo/           the rules of an undo
 //! ```
 
 mod audit;
@@ -28,6 +29,7 @@ mod renewals;
 mod retry;
 mod revisioned;
 mod session;
+pub mod undo;
 mod watch;
 
 use std::fmt;
@@ -67,6 +69,7 @@ pub use self::operations::members::{ListedMember, Membership};
 pub use self::operations::pipeline::{Pipeline, PipelineError};
 pub use self::operations::reads::List;
 pub use self::operations::script::context::TxnContext;
+pub use self::operations::undo::{RunningUndo, Undo, UndoError};
 use self::operations::verdict::ServerProblems;
 pub use self::operations::writes::{check_key, fits_log_entry};
 pub use self::revisioned::{Header, Result, Revisioned};
@@ -99,6 +102,10 @@ const LONG_WRITES_MAX: usize = 1;
 /// Maximum number of concurrent backup downloads, each of which holds a copy of the state.
 /// Additional downloads wait. The limits of the client port bound that queue.
 const DOWNLOADS_MAX: usize = 1;
+
+/// Maximum number of concurrent undos, which outlive their requests. Additional undos wait, so that
+/// a repeated one sees the result of the first. The limits of the client port bound that queue.
+const UNDOS_MAX: usize = 1;
 
 /// Returns the hashes of the store, or `None` if the caller lacks the role `root`.
 fn hashes_for(caller: &Caller, store: &Store) -> Option<Hashes> {
@@ -140,6 +147,7 @@ pub struct Service {
     long_reads: Arc<FairSemaphore>,
     long_writes: Arc<FairSemaphore>,
     downloads: Arc<Semaphore>,
+    undos: Arc<FairSemaphore>,
     scheduler: Arc<operations::script::ScriptScheduler>,
 }
 
@@ -174,6 +182,7 @@ impl Service {
             long_reads: Arc::new(FairSemaphore::new(LONG_READS_MAX)),
             long_writes: Arc::new(FairSemaphore::new(LONG_WRITES_MAX)),
             downloads: Arc::new(Semaphore::new(DOWNLOADS_MAX)),
+            undos: Arc::new(FairSemaphore::new(UNDOS_MAX)),
             scheduler: Arc::default(),
         }
     }
@@ -275,6 +284,12 @@ impl Service {
     /// Returns how much the history can grow before it drops a change after `revision`.
     pub fn history_room_bytes(&self, revision: u64) -> std::result::Result<u64, Error> {
         self.log.read_stale(|store| Ok(store.loaded()?.history_room_bytes(revision)))
+    }
+
+    /// Returns whether the history has all changes after `revision`, with the values that they have
+    /// replaced.
+    pub fn has_changes_after(&self, revision: u64) -> bool {
+        self.log.read_stale(|store| store.loaded().is_ok_and(|state| state.has_changes_after(revision)))
     }
 
     /// Returns the size of the largest accepted value, in bytes.

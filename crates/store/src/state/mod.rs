@@ -100,9 +100,10 @@ const KEY_SLOT_BYTES: u64 = 48;
 /// Memory overhead of a deletion until the history drops it, not counting the key bytes.
 const DELETION_MEMORY_BYTES: u64 = 96;
 
-/// The maximum overhead that a deleted key counts toward the history size limit, in addition to its
-/// key and value bytes.
-const DELETION_HISTORY_BYTES_MAX: u64 = 60;
+/// The most that a change counts toward the history's size limit, besides its key and its versions.
+const CHANGE_HISTORY_BYTES: usize = 28;
+/// The most that a version counts toward the history's size limit, besides its value.
+const VERSION_HISTORY_BYTES: usize = 60;
 
 /// Bytes per key in a snapshot, besides its name and its value.
 const KEY_SNAPSHOT_BYTES: u64 = 40;
@@ -301,7 +302,8 @@ impl State {
         self.history_bytes_max.max(self.history_bytes_min()).saturating_sub(self.history.bytes_after(revision))
     }
 
-    /// Returns whether the history would keep a deletion of these keys, so that it can be undone.
+    /// Returns whether the history would keep a deletion of these keys until its undo is complete.
+    /// The history must therefore hold each value twice.
     pub fn history_holds_deletion(&self, keys: &KeyRange<'_>, work_limit: &WorkLimit) -> Result<bool, ApplyError> {
         // Unlike `history_bytes_min`, this ignores the live data, which the deletion shrinks.
         let limit_bytes = self.history_bytes_max.max(HISTORY_BYTES_MIN.get());
@@ -311,7 +313,7 @@ impl State {
         let mut bytes = 0;
         for found in self.range_at(keys, self.revision, work_limit) {
             let (key, version) = found?;
-            bytes += DELETION_HISTORY_BYTES_MAX + (key.len() + version.packed().map_or(0, <[u8]>::len)) as u64;
+            bytes += 2 * change_history_bytes(key.len(), version.parts().map(|(_, value)| value.len()), None);
             if bytes > room_bytes {
                 return Ok(false);
             }
@@ -437,6 +439,12 @@ impl State {
     /// Returns the revision of a key's last write, or 0 if it is missing.
     pub fn mod_revision(&self, key: &[u8]) -> u64 {
         self.keys.get(key).map_or(0, |value| value.revisions().modify)
+    }
+
+    /// Returns the revision of a key's last write or deletion. It is 0 for a missing key whose
+    /// deletion is not in the history.
+    pub fn last_change(&self, key: &[u8]) -> u64 {
+        self.tombstones.get(key).copied().unwrap_or_else(|| self.mod_revision(key))
     }
 
     /// Returns whether a key exists, or existed at any revision in the history.
@@ -592,6 +600,12 @@ impl State {
     pub fn log_hash(&self) -> u64 {
         self.log_hash
     }
+}
+
+/// Returns the most that a change adds to the history, from the sizes of its key and its values.
+pub fn change_history_bytes(key_bytes: usize, before_bytes: Option<usize>, after_bytes: Option<usize>) -> u64 {
+    let version_bytes = |value_bytes: Option<usize>| value_bytes.map_or(0, |bytes| VERSION_HISTORY_BYTES + bytes);
+    (CHANGE_HISTORY_BYTES + key_bytes + version_bytes(before_bytes) + version_bytes(after_bytes)) as u64
 }
 
 /// Returns how much a command can add to [`State::size_bytes`], if each key is new.

@@ -51,6 +51,11 @@ pub struct DeleteResult {
     pub deleted: u64,
     /// The store's revision afterwards.
     pub revision: u64,
+    /// Where an undo finds the deleted keys: in the `history`, or only in the `backups`. Present if
+    /// the request has `if_reversible`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "schema", schemars(extend("x-extensible-enum" = ["history", "backups"])))]
+    pub reversible_from: Option<String>,
 }
 
 /// A page of the names directly under a prefix, like a directory listing.

@@ -24,6 +24,7 @@ mod status;
 #[cfg(test)]
 mod tests;
 mod txn;
+mod undo;
 mod watch;
 
 pub use raftkv_cluster::MemberId;
@@ -37,16 +38,17 @@ pub use raftkv_cluster::{ClientUrl, LogPosition, PeerUrl, Profile};
 
 pub use self::auth::{
     Access, AddRoleRequest, AddUserRequest, AuthSetting, GrantPermissionRequest, LoginRequest, Permission, Role,
-    RoleList, SetAuthRequest, SetPasswordRequest, Token, User, UserList,
+    RoleList, SetAuthRequest, SetPasswordRequest, Token, User, UserList, Whoami,
 };
 pub use self::clients::{ClientList, ClientLoad};
 pub use self::cluster::{AddedMember, Member, MemberList, MemberVerdict, PositionList, Verdict};
 pub use self::field::{Borrowed, Field, FieldBytes, FieldError};
 pub use self::history::{Change, HistoryPage, KeyVersion, OldestMoment};
 pub use self::keys::{DeleteResult, Directory, DirectoryEntry, Group, ListEntry, Page, Preview};
-pub use self::leases::{Lease, LeaseList, LeaseTtl, LeasedKey, Lock};
+pub use self::leases::{Lease, LeaseList, LeaseTtl, LeasedKey, ListedLock, Lock, LockList};
 pub use self::problem::Problem;
 pub use self::range::Range;
 pub use self::status::{Hashes, Health, MemoryStatus, SettingStatus, Status, Versions};
 pub use self::txn::{Compare, Keys, Op, OpAdd, OpAppend, OpPut, OpResult, PrevValue, Relation, Txn, TxnResult};
+pub use self::undo::{UndoKey, UndoLine, UndoProgress, UndoResult};
 pub use self::watch::{Event, NewValue, Poll, PollEvent, WatchError, WatchMark, WatchMessage};

@@ -46,6 +46,9 @@ const CODES: &[&str] = &[
     "unavailable",
     "outcome_unknown",
     "storage_full",
+    "undo_blocked",
+    "undo_incomplete",
+    "history_too_small",
     "tls_required",
     "rejected",
 ];

@@ -63,6 +63,7 @@ fn schemas() -> Map<String, Value> {
     generator.subschema_for::<types::LeaseList>();
     generator.subschema_for::<types::LeaseTtl>();
     generator.subschema_for::<types::Lock>();
+    generator.subschema_for::<types::LockList>();
     generator.subschema_for::<types::LoginRequest>();
     generator.subschema_for::<types::MemberList>();
     generator.subschema_for::<types::Page>();
@@ -75,9 +76,11 @@ fn schemas() -> Map<String, Value> {
     generator.subschema_for::<types::Token>();
     generator.subschema_for::<types::Txn>();
     generator.subschema_for::<types::TxnResult>();
+    generator.subschema_for::<types::UndoResult>();
     generator.subschema_for::<types::UserList>();
     generator.subschema_for::<types::Verdict>();
     generator.subschema_for::<types::Verification>();
+    generator.subschema_for::<types::Whoami>();
     generator.subschema_for::<types::Erasure>();
     generator.take_definitions(true)
 }

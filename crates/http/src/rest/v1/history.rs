@@ -6,7 +6,7 @@
 use raftkv_front_end::http::error::{ApiError, quoted};
 use raftkv_json_types::{Borrowed, Change, HistoryPage, KeyVersion, OldestMoment};
 use raftkv_store::moment::{self, Moment, Time};
-use raftkv_store::{Error, HistoryCursor, HistoryQuery, KeyRange, KeyValue, PastChange, Revisioned};
+use raftkv_store::{Error, HistoryCursor, HistoryQuery, KeyRange, KeyValue, OPS_MAX, PastChange, Revisioned};
 
 use super::fields::borrow;
 use super::{ApiRequest, HandlerResult, Success, cursor};
@@ -45,7 +45,7 @@ pub async fn get(mut request: ApiRequest<'_>) -> HandlerResult {
         request.kv.history(query, consistency).await.map_err(ApiError::read)?;
     // A compaction between two pages must not look like the end. With `after == 0`, the client has
     // asked only for as much as the history still has.
-    let is_start_compacted = after != 0 && after < oldest.revision;
+    let is_start_compacted = after != 0 && after < oldest.revision && !request.api.service.has_changes_after(after);
     let is_end_compacted = before.revision < oldest.revision;
     if is_start_compacted || is_end_compacted {
         return Err(ApiError::read_failed(Error::BeforeHistory(oldest)).header(header));
@@ -56,6 +56,7 @@ pub async fn get(mut request: ApiRequest<'_>) -> HandlerResult {
         oldest: OldestMoment { revision: oldest.revision, time: Time(oldest.unix_millis).into() },
         room_bytes: request.api.service.history_room_bytes(after).map_err(ApiError::read_failed)?,
         value_bytes_max: request.api.service.value_bytes_max(),
+        txn_ops_max: OPS_MAX,
         changes: page.changes.iter().map(describe).collect(),
         cursor: page.next.map(|HistoryCursor { revision, skip }| cursor::encode([after, revision, skip as u64], &[])),
     };
@@ -119,6 +120,12 @@ impl ApiRequest<'_> {
             Ok(found) => Ok(Some(found.value)),
             // The moment is older than the store, whose history still has every change.
             Err(Revisioned { value: Error::BeforeHistory(oldest), .. }) if oldest.revision == 1 => Ok(Some(1)),
+            // The revision is no longer readable, but the changes after it may be.
+            Err(Revisioned { value: Error::BeforeHistory(oldest), .. })
+                if moment == Moment::Revision(oldest.revision - 1) =>
+            {
+                Ok(Some(oldest.revision - 1))
+            }
             Err(error) => Err(ApiError::read(error)),
         }
     }

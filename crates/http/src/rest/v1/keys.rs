@@ -115,8 +115,8 @@ async fn add(mut request: ApiRequest<'_>, key: &[u8]) -> HandlerResult {
     Ok(Success { etag: Some(header.revision), ..Success::new(StatusCode::OK, header, content) })
 }
 
-const IRREVERSIBLE: &str = "not applied: this deletion could not be undone, because the deleted data exceeds the \
-                            history limit (--history-bytes), and the cluster has no working scheduled backups";
+const IRREVERSIBLE: &str = "not applied: this deletion might not be reversible, because the deleted data exceeds half \
+                            of the history limit (--history-bytes), and the cluster has no working scheduled backups";
 
 /// `DELETE /v1/kv?prefix=`
 async fn delete_range(mut request: ApiRequest<'_>) -> HandlerResult {
@@ -133,17 +133,24 @@ async fn delete_range(mut request: ApiRequest<'_>) -> HandlerResult {
     let must_be_reversible = request.parameters.flag("if_reversible")?;
     request.reject_unused()?;
     let keys = keys_to_delete(range, all)?;
-    if must_be_reversible && !(request.client.options.has_backups)() {
-        let holds = request.kv.history_holds_deletion(keys.clone()).await.map_err(ApiError::write)?;
-        if !holds.value {
-            return Err(ApiError::new(StatusCode::PRECONDITION_FAILED, IRREVERSIBLE).header(holds.header));
-        }
-    }
+    let reversible_from = if must_be_reversible { Some(undo_source(&request, &keys).await?.to_owned()) } else { None };
     let delete = Op::Delete { keys, prev: false };
     // `transact` needs a key only to report a failed condition, and this request has none.
     let Revisioned { header, value } = transact(request.kv, b"", preconditions, delete).await?;
     let OpResult::Deleted { count, .. } = value else { unreachable!("the operation deletes") };
-    Ok(Success::json(header, &DeleteResult { deleted: count, revision: header.revision }))
+    Ok(Success::json(header, &DeleteResult { deleted: count, revision: header.revision, reversible_from }))
+}
+
+/// Returns where an undo would find these keys after their deletion. Fails if it would not.
+async fn undo_source(request: &ApiRequest<'_>, keys: &KeyRange<'static>) -> Result<&'static str, ApiError> {
+    let holds = request.kv.history_holds_deletion(keys.clone()).await.map_err(ApiError::write)?;
+    if holds.value {
+        Ok("history")
+    } else if (request.client.options.has_backups)() {
+        Ok("backups")
+    } else {
+        Err(ApiError::new(StatusCode::PRECONDITION_FAILED, IRREVERSIBLE).header(holds.header))
+    }
 }
 
 /// Returns the keys that a delete names. Only `all` selects the whole store: an empty prefix is

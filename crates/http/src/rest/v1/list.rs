@@ -13,7 +13,7 @@ use super::{ApiRequest, HandlerResult, Success, cursor, fields};
 
 const LIMIT_DEFAULT: u64 = 1000;
 
-const LINES: HeaderValue = HeaderValue::from_static("application/x-ndjson; charset=utf-8");
+pub(super) const LINES: HeaderValue = HeaderValue::from_static("application/x-ndjson; charset=utf-8");
 
 pub async fn get(mut request: ApiRequest<'_>) -> HandlerResult {
     let parameters = &mut request.parameters;

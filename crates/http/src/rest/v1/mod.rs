@@ -13,13 +13,16 @@ mod history;
 mod keys;
 mod leases;
 mod list;
+mod lock_list;
 mod locks;
 mod members;
 mod roles;
 mod routes;
 mod txn;
+mod undo;
 mod users;
 mod watch;
+mod whoami;
 
 use std::sync::Arc;
 

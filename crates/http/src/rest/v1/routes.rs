@@ -6,8 +6,8 @@ use raftkv_front_end::http::error::ApiError;
 use raftkv_front_end::metrics::Operation;
 
 use super::{
-    ApiRequest, HandlerResult, auth, backup, browse, clients, compact, history, keys, leases, locks, members, openapi,
-    roles, txn, users, watch,
+    ApiRequest, HandlerResult, auth, backup, browse, clients, compact, history, keys, leases, lock_list, locks,
+    members, openapi, roles, txn, undo, users, watch, whoami,
 };
 use crate::rest::headers::is_read;
 
@@ -39,9 +39,11 @@ const fn route(
 const ROUTES: &[ApiRoute] = &[
     route("kv", None, Operation::List, |request, _| Box::pin(keys::all(request))),
     route("txn", Some("POST"), Operation::Txn, |request, _| Box::pin(txn::post(request))),
+    route("undo", Some("POST"), Operation::Txn, |request, _| Box::pin(undo::post(request))),
     route("watch", Some("GET"), Operation::Watch, |request, _| Box::pin(watch::get(request))),
     route("leases", None, Operation::Lease, |request, _| Box::pin(leases::all(request))),
     route("leases/", None, Operation::Lease, |request, id| Box::pin(leases::respond(request, id))),
+    route("locks", Some("GET"), Operation::Lease, |request, _| Box::pin(lock_list::get(request))),
     route("locks/", None, Operation::Lock, |request, name| Box::pin(locks::respond(request, name))),
     route("browse", Some("GET"), Operation::List, |request, _| Box::pin(browse::get(request))),
     route("history", Some("GET"), Operation::List, |request, _| Box::pin(history::get(request))),
@@ -57,6 +59,7 @@ const ROUTES: &[ApiRoute] = &[
     route("verify", Some("POST"), Operation::Status, |request, _| Box::pin(members::verify(request))),
     route("auth", None, Operation::Auth, |request, _| Box::pin(auth::status(request))),
     route("auth/tokens", None, Operation::Auth, |request, _| Box::pin(auth::tokens(request))),
+    route("auth/whoami", Some("GET"), Operation::Auth, |request, _| Box::pin(whoami::get(request))),
     route("users", None, Operation::Auth, |request, _| Box::pin(users::all(request))),
     route("users/", None, Operation::Auth, |request, rest| Box::pin(users::respond(request, rest))),
     route("roles", None, Operation::Auth, |request, _| Box::pin(roles::all(request))),

@@ -9,6 +9,7 @@
 //! ```
 
 use raftkv_base::blocking::offload;
+use raftkv_base::text::decode_body;
 use raftkv_front_end::http::error::ApiError;
 use raftkv_front_end::http::{body, json};
 use raftkv_json_types::{Borrowed, Compare, Keys, Op, OpPut, OpResult, PrevValue, Relation, Txn, TxnResult};
@@ -22,10 +23,6 @@ use crate::rest::parameters::{parse_millis, range};
 /// Maximum JSON size. Keys and values are limited to half of this, so base64 always fits.
 const TEXT_BYTES_MAX: usize = 8 << 20;
 
-/// Maximum number of conditions, including nested transactions. The same limit applies to all
-/// `then` operations, and to all `else` operations.
-const ITEMS_MAX: usize = 128;
-
 pub async fn post(mut request: ApiRequest<'_>) -> HandlerResult {
     let idempotency_key = request.headers.idempotency_key()?;
     request.reject_unused()?;
@@ -34,29 +31,18 @@ pub async fn post(mut request: ApiRequest<'_>) -> HandlerResult {
         || ApiError::too_large("a transaction is limited to 8 MiB of JSON; base64 is more compact than escapes");
     let mut text = body::read(request.client, request.body, TEXT_BYTES_MAX, too_large).await?;
     json::reserve_json(&mut text.charge, &text.bytes).await.map_err(ApiError::write_failed)?;
-    let txn: Txn =
-        offload(text.bytes.len() > raftkv_memory_budget::SMALL_BYTES_MAX, || serde_json::from_slice(&text.bytes))
-            .map_err(|error| ApiError::bad_request(format!("not applied: invalid transaction: {error}")))?;
+    let txn: Txn = offload(text.bytes.len() > raftkv_memory_budget::SMALL_BYTES_MAX, || {
+        serde_json::from_slice(&decode_body(&text.bytes))
+    })
+    .map_err(|error| ApiError::bad_request(format!("not applied: invalid transaction: {error}")))?;
 
     let mut blocks = Vec::new();
     add_block(&mut blocks, txn)?;
-    check_size(&blocks)?;
 
     let Revisioned { header, value: result } =
         request.kv.transact(blocks, idempotency_key.as_deref()).await.map_err(ApiError::write)?;
     let response = TxnResult { revision: Some(header.revision), ..describe(&result) };
     Success::large_json(header, &response, request.client)
-}
-
-fn check_size(blocks: &[Block<'_>]) -> Result<(), ApiError> {
-    let conditions: usize = blocks.iter().map(|block| block.when.len()).sum();
-    let then_ops: usize = blocks.iter().map(|block| block.then.len()).sum();
-    let else_ops: usize = blocks.iter().map(|block| block.or_else.len()).sum();
-    if conditions > ITEMS_MAX || then_ops > ITEMS_MAX || else_ops > ITEMS_MAX {
-        let reason = format!("a transaction is limited to {ITEMS_MAX} conditions and {ITEMS_MAX} operations");
-        return Err(ApiError::too_large(&reason));
-    }
-    Ok(())
 }
 
 /// Adds a transaction to the flat list of blocks that the store takes, followed by its nested

@@ -37,7 +37,7 @@ impl Session<'_> {
         found.split()
     }
 
-    /// Returns whether a deletion of `keys` would fit into the history, so that it could be undone.
+    /// Returns whether a deletion of `keys` and its undo would both fit into the history.
     pub async fn history_holds_deletion(&self, keys: KeyRange<'static>) -> Result<bool> {
         self.wait_for(Consistency::Linearizable).await?;
         self.read(move |state: Guarded<'_>, work_limit: &WorkLimit| {

@@ -7,6 +7,7 @@
 //! leases.rs    keys that expire             members.rs      cluster membership
 //! lock/        locks and elections          shared_call.rs  one call for many requests
 //! backup.rs    a copy of the store          verdict.rs      cluster health
+//! undo.rs      takes a revision back
 //! erase.rs     snapshots on request, and deleted data in the files
 //! ```
 
@@ -21,5 +22,6 @@ pub mod pipeline;
 pub mod reads;
 pub mod script;
 pub mod shared_call;
+pub mod undo;
 pub(super) mod verdict;
 pub mod writes;

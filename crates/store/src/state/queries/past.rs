@@ -7,7 +7,7 @@ use raftkv_base::rare_paths::Threshold;
 use crate::command::KeyRange;
 use crate::state::State;
 use crate::state::cost::WorkLimit;
-use crate::state::history::{Author, RevisionOrigin};
+use crate::state::history::{Author, Change, RevisionOrigin};
 use crate::state::map::value::KeyValue;
 use crate::state::result::ApplyError;
 
@@ -123,6 +123,19 @@ impl State {
         // The oldest readable revision may have no changes in the history, as in a new store.
         let oldest = self.oldest_moment();
         if oldest.unix_millis <= unix_millis { Some(oldest.revision) } else { None }
+    }
+
+    /// Returns whether the history has all changes after `revision`, with the values that they have
+    /// replaced. The oldest readable revision has those values, too, unless a client has compacted
+    /// the history to it.
+    pub fn has_changes_after(&self, revision: u64) -> bool {
+        revision + 1 >= self.compacted && revision >= self.explicitly_compacted()
+    }
+
+    /// Returns the changes that one revision has made to these keys, in key order.
+    pub fn changes_by_key<'s>(&'s self, revision: u64, keys: &'s KeyRange<'_>) -> impl Iterator<Item = Change<'s>> {
+        let chunk = self.history.chunks_from(revision).take(1);
+        chunk.flat_map(|chunk| chunk.changes_of(keys)).filter(move |change| change.revision == revision)
     }
 
     /// Returns a page of changes, which ends early after 1 MiB.

@@ -1,0 +1,98 @@
+//! `POST /v1/undo`: takes back the changes of one revision.
+
+use async_stream::stream;
+use bytes::Bytes;
+use futures_util::Stream;
+use hyper::StatusCode;
+use raftkv_front_end::http::error::ApiError;
+use raftkv_front_end::http::response::{ResponseBody, StreamAborted};
+use raftkv_json_types::UndoLine;
+use raftkv_store::undo::{Leased, Policy, Reason};
+use raftkv_store::{Error, KeyRange, RunningUndo, Undo, UndoError};
+
+use super::{ApiRequest, HandlerResult, Success, fields, list};
+
+pub async fn post(mut request: ApiRequest<'_>) -> HandlerResult {
+    let parameters = &mut request.parameters;
+    let revision = parameters.number("revision")?;
+    let keys = parameters.range()?.unwrap_or(KeyRange::ALL);
+    let is_dry_run = parameters.flag("dry_run")?;
+    let excludes_changed = parameters.flag("exclude_changed")?;
+    let leased = match (parameters.flag("include_leased")?, parameters.flag("exclude_leased")?) {
+        (false, false) => Leased::Refuse,
+        (true, false) => Leased::Include,
+        (false, true) => Leased::Exclude,
+        (true, true) => return Err(ApiError::bad_request("use either include_leased= or exclude_leased=")),
+    };
+    // A repeated undo writes no key twice, so it needs no stored result.
+    request.headers.idempotency_key()?;
+    request.reject_unused()?;
+    // Otherwise a `dry_run` in the body would start a real undo.
+    request.reject_body(None).await?;
+    let Some(revision @ 1..) = revision else {
+        return Err(ApiError::bad_request("revision= must be the revision to undo, as /v1/history shows it"));
+    };
+
+    let undo = Undo { revision, keys, policy: Policy { leased, excludes_changed } };
+    let service = &request.api.service;
+    let result = if is_dry_run {
+        request.kv.preview_undo(&undo).await
+    } else {
+        let running = request.kv.start_undo(undo).await.map_err(|error| explain(error, revision))?;
+        if request.headers.accepts("ndjson") {
+            let body = ResponseBody::stream(lines(running, revision));
+            return Ok(Success::stream(service.position(), list::LINES, body));
+        }
+        running.result().await
+    };
+    let result = result.map_err(|error| explain(error, revision))?;
+    Success::large_json(service.position(), &result, request.client)
+}
+
+/// Returns a line for each step of the undo, and a last one with its outcome.
+fn lines(mut running: RunningUndo, revision: u64) -> impl Stream<Item = Result<Bytes, StreamAborted>> {
+    stream! {
+        running.progress.mark_changed();
+        while running.progress.changed().await.is_ok() {
+            let progress = *running.progress.borrow_and_update();
+            yield Ok(fields::line(&UndoLine::Progress(progress)).into());
+        }
+        let last = match running.result().await {
+            Ok(result) => UndoLine::Result(result),
+            Err(error) => {
+                let problem = explain(error, revision).problem(true, true);
+                UndoLine::Error(serde_json::from_str(&problem).expect("it was encoded from a problem"))
+            }
+        };
+        yield Ok(fields::line(&last).into());
+    }
+}
+
+fn explain(error: UndoError, revision: u64) -> ApiError {
+    const REPEAT: &str = "Repeat the request to finish the undo";
+    let rejected = |status, advice: &str| ApiError::new(status, format!("not applied: {error}{advice}"));
+    match &error {
+        UndoError::NoKeys => rejected(StatusCode::NOT_FOUND, "; see /v1/history"),
+        UndoError::Blocked(blocked) => {
+            let advice = String::from_iter(blocked.keys().map(|reason| match reason {
+                Reason::Changed => "; exclude_changed=true leaves out the changed keys",
+                Reason::Leased | Reason::LeaseEnded => "; exclude_leased=true leaves out the keys with a lease",
+                Reason::Unknown | Reason::TooLarge | Reason::Forbidden => "",
+            }));
+            rejected(StatusCode::CONFLICT, &format!("{advice}; dry_run=true names the keys")).with_code("undo_blocked")
+        }
+        UndoError::HistoryTooSmall => {
+            let advice = format!("; run `raftkv undo {revision}`, which saves the revision to a file first");
+            rejected(StatusCode::CONFLICT, &advice).with_code("history_too_small")
+        }
+        UndoError::Conflict => rejected(StatusCode::CONFLICT, "; exclude_changed=true leaves out such keys"),
+        UndoError::Store(Error::Unknown) => ApiError::new(StatusCode::GATEWAY_TIMEOUT, format!("{error}. {REPEAT}")),
+        UndoError::Store(error) => ApiError::write_failed(*error),
+        UndoError::Incomplete { cause, .. } => {
+            let advice = if let UndoError::Conflict = **cause { ", with exclude_changed=true" } else { "" };
+            // Clients search the text for "not applied", which holds only for the last transaction.
+            let reason = format!("{error}. {REPEAT}{advice}").replace("not applied: ", "");
+            ApiError::new(StatusCode::GATEWAY_TIMEOUT, reason).with_code("undo_incomplete")
+        }
+    }
+}
