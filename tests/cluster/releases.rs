@@ -85,7 +85,7 @@ fn export_of_each_release_imports() {
         let (mut cluster, shell) = unpack(release);
         fs::remove_dir_all(&cluster.nodes[0].dir).unwrap();
         cluster.start_all();
-        shell.must_run("import export.jsonl --yes");
+        shell.must_run("import export.jsonl --yes --exclude-leased");
 
         // An import assigns new revisions, and skips the keys with a lease.
         let contents = |lines: &str| {

@@ -467,7 +467,8 @@ fn import_copies_all_keys_without_a_lease() {
     let endpoints = format!("--endpoints={}", client(to));
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, must_run(&["export", "--endpoints", &client(from)])).unwrap();
-    let printed = must_run(&["import", file.path().to_str().unwrap(), "--prefix", "n/", &endpoints]);
+    let printed =
+        must_run(&["import", file.path().to_str().unwrap(), "--prefix", "n/", "--exclude-leased", &endpoints]);
     assert!(printed.ends_with("201 created, 0 updated, 0 deleted, 1 with a lease left alone\n"), "{printed}");
     assert_eq!((to.must_get("n/0"), to.must_get("n/199")), (b"0".to_vec(), b"199".to_vec()));
     assert_eq!((to.must_get("n/large").len(), to.get("other").unwrap().status), (1_500_000, 404));

@@ -40,10 +40,9 @@ fn etcd_snapshot_has_the_keys_of_the_running_etcd() {
     for line in ["del k/1 --prefix", "compact 20", "put k/10 again", &lease, "snapshot save etcd.db"] {
         stdout_of(&mut etcdctl(line));
     }
-    assert!(
-        shell.must_run("import etcd.db").ends_with("21 created, 0 updated, 0 deleted, 1 with a lease left alone\n")
-    );
-    assert!(shell.must_run("import etcd.db --delete").contains("0 created, 0 updated, 0 deleted"));
+    let imported = shell.must_run("import etcd.db --exclude-leased");
+    assert!(imported.ends_with("21 created, 0 updated, 0 deleted, 1 with a lease left alone\n"));
+    assert!(shell.must_run("import etcd.db --delete --exclude-leased").contains("0 created, 0 updated, 0 deleted"));
     assert_eq!(keys(&shell.must_run("export k/ --prefix"))["k/10"], "again");
 
     let (_, _, warnings) = shell.run("import etcd.db --dry-run");

@@ -1,5 +1,7 @@
 //! Tests `history`, `revert`, `export` and `import` as a user runs them.
 
+mod bulk;
+mod endpoint;
 mod migration;
 mod model;
 
@@ -7,7 +9,7 @@ use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::Stdio;
 
-use raftkv_client::{Op, Txn};
+use raftkv_client::{Op, Range, Txn};
 use serde_json::{Value, json};
 
 use crate::harness::{Cluster, KillOnDrop, Node, block_on, command, request, wait_for};
@@ -26,10 +28,25 @@ fn revision(node: &Node) -> u64 {
 
 /// Writes `count` keys with a prefix.
 fn fill(node: &Node, prefix: &str, count: usize) {
-    let puts = Vec::from_iter((0..count).map(|n| Op::put(format!("{prefix}{n:04}"), "old")));
-    for puts in puts.chunks(128) {
-        block_on(node.client().txn(&Txn { then: puts.to_vec(), ..Txn::new() })).unwrap();
+    fill_with(node, prefix, count, b"old");
+}
+
+/// Like [`fill`], with this value.
+fn fill_with(node: &Node, prefix: &str, count: usize, value: &[u8]) {
+    let keys = Vec::from_iter((0..count).map(|n| format!("{prefix}{n:04}")));
+    for keys in keys.chunks(((1 << 20) / value.len()).min(2000)) {
+        match keys {
+            [key] => node.must_put(key, value),
+            _ => {
+                let then = keys.iter().map(|key| Op::put(key, value)).collect();
+                block_on(node.client().txn(&Txn { then, ..Txn::new() })).unwrap();
+            }
+        }
     }
+}
+
+fn count(node: &Node, prefix: &str) -> u64 {
+    block_on(node.client().count(&Range::Prefix(prefix.into()))).unwrap()
 }
 
 /// Runs a command on a terminal, and calls `meanwhile` before it confirms. Returns the exit code,
@@ -98,13 +115,14 @@ fn history_since_fails_only_if_changes_are_gone() {
 fn history_pages_notice_a_compaction() {
     let cluster = Cluster::start(1);
     let (node, shell) = (&cluster.nodes[0], Shell::new(&cluster));
-    fill(node, "k/", 1200);
+    fill(node, "k/", 1199);
+    node.must_put("k/last", "");
     assert_eq!(shell.must_run("history k/ --prefix").lines().count(), 1200);
     let page = node.get("v1/history?prefix=k/&limit=500").unwrap().json();
     request("POST", node.port, &format!("/v1/compact?revision={}", revision(node)), b"").unwrap();
     let next = node.get(&format!("v1/history?prefix=k/&cursor={}", page["cursor"].as_str().unwrap())).unwrap();
     assert_eq!((next.status, next.json()["code"].as_str()), (410, Some("compacted")));
-    shell.must_fail("revert k/ --prefix --to 2 --yes", 3, &["it starts at revision 11", "--from"]);
+    shell.must_fail("revert k/ --prefix --to 2 --yes", 3, &["it starts at revision 3", "--from"]);
 }
 
 #[test]
@@ -117,7 +135,7 @@ fn small_revert_is_atomic_and_can_be_reverted() {
     for line in ["del a/deleted", "del a/lock", "put b/changed 2", "put b/new 2", "put other 2"] {
         shell.must_run(line);
     }
-    let (revert, damaged) = ("revert b/ a/ a/s --prefix --to 6", shell.must_run("export"));
+    let (revert, damaged) = ("revert b/ a/ a/s --prefix --to 6 --exclude-leased", shell.must_run("export"));
     assert_eq!(
         shell.must_run(&format!("{revert} --dry-run")),
         "delete\tb/new\t\"2\"\ncreate\ta/deleted\t\"1\"\nupdate\tb/changed\t\"2\" -> \"1\"\n\
@@ -135,7 +153,7 @@ fn small_revert_is_atomic_and_can_be_reverted() {
         (keys(&shell.must_run("export")), revision(node)),
         (expected.map(|(k, v)| (k.into(), v.into())).into(), 12)
     );
-    let (_, _, warning) = shell.run(&format!("{revert} --yes --include-leased"));
+    let (_, _, warning) = shell.run(&format!("{} --yes", revert.replace("exclude", "include")));
     assert!(warning.contains("If one is a lock") && node.must_get("a/lock") == b"1", "{warning}");
     shell.must_run("revert --all --to 11 --yes");
     assert_eq!(keys(&shell.must_run("export")), keys(&damaged));
@@ -153,7 +171,9 @@ fn import_names_only_leased_keys_it_would_change() {
         shell.must_run(&format!("put {key} 2 --ttl 1h"));
     }
     for (flags, named) in [("--yes", 1), ("--dry-run", 1), ("--delete --yes", 2)] {
-        let printed = shell.must_run(&format!("import {} {flags}", file.display()));
+        let line = format!("import {} {flags}", file.display());
+        shell.must_fail(&line, 1, &["--exclude-leased"]);
+        let printed = shell.must_run(&format!("{line} --exclude-leased"));
         assert_eq!(Vec::from_iter(keys.into_iter().filter(|key| printed.contains(key))), keys[..named], "{flags}");
     }
 }
@@ -166,7 +186,7 @@ fn revert_never_overwrites_an_unseen_change() {
     }
     let cluster = Cluster::start(1);
     let (node, shell) = (&cluster.nodes[0], Shell::new(&cluster));
-    for (prefix, count, written) in [("small/", 3, 0), ("large/", 300, 299)] {
+    for (prefix, count, written) in [("small/", 3, 0), ("large/", 2100, 2099)] {
         fill(node, prefix, count);
         let revert = format!("revert {prefix} --prefix --to {}", revision(node));
         shell.must_run(&format!("del {prefix} --prefix"));
@@ -271,10 +291,10 @@ fn large_undo_notices_a_key_that_came_and_went() {
     for line in ["del k/ --prefix", "put k/0007 again", "del k/0007", "put k/0100-between 1"] {
         shell.must_run(line);
     }
-    shell.must_fail("undo 4 --yes", 1, &["changed again"]);
-    let undo = "undo 4 --yes --exclude k/0007";
+    shell.must_fail("undo 3 --yes", 1, &["changed again"]);
+    let undo = "undo 3 --yes --exclude k/0007";
     assert!(shell.must_run(undo).ends_with("199 created, 0 updated, 0 deleted\n"));
-    shell.must_fail(undo, 1, &["199 keys", "--resume"]);
+    assert!(shell.run(undo).2.contains("already undone: 199 keys"));
     assert_eq!(shell.must_run(&format!("{undo} --resume")), "0 created, 0 updated, 0 deleted\n");
 }
 
@@ -284,7 +304,7 @@ fn large_undo_checks_permissions_before_it_writes() {
     let root = Shell::root(&cluster);
     root.add_user("ann", "k/a");
     root.must_run("role grant ann read k/ --prefix");
-    let names = (0..200).map(|n| format!("k/a{n}")).chain(["k/b".to_owned()]);
+    let names = (0..2100).map(|n| format!("k/a{n}")).chain(["k/b".to_owned()]);
     root.write("keys", &String::from_iter(names.map(|key| format!("{}\n", json!({ "key": key, "value": "" })))));
     root.must_run("import keys --allow-incomplete");
     root.must_run("del k/ --prefix");
@@ -292,7 +312,7 @@ fn large_undo_checks_permissions_before_it_writes() {
     let (code, printed, why) = ann.run("undo 4 --prefix k/ --yes");
     assert!(code == Some(1) && printed.contains("skip\tk/b\t") && why.contains("1 key: the user lacks"), "{why}");
     assert_eq!(root.must_run("list --count"), "0\n");
-    assert!(ann.must_run("undo 4 --prefix k/ --yes --exclude k/b").ends_with("200 created, 0 updated, 0 deleted\n"));
+    assert!(ann.must_run("undo 4 --prefix k/ --yes --exclude k/b").ends_with("2100 created, 0 updated, 0 deleted\n"));
 }
 
 #[test]
@@ -301,22 +321,23 @@ fn large_revert_checks_permissions_before_it_asks() {
     let root = Shell::root(&cluster);
     root.add_user("ann", "k/a");
     root.must_run("role grant ann read k/ --prefix");
-    let names = (0..200).map(|n| format!("k/a{n}")).chain(["k/b".to_owned()]);
+    let names = (0..2100).map(|n| format!("k/a{n}")).chain(["k/b".to_owned()]);
     root.write("keys", &String::from_iter(names.map(|key| format!("{}\n", json!({ "key": key, "value": "" })))));
     root.must_run("import keys --allow-incomplete");
 
     let ann = root.with("RAFTKV_USER", "ann").with("RAFTKV_PASSWORD", PASSWORD);
     let revert = "revert k/ --prefix --to 1";
-    for line in [&format!("{revert} --yes"), revert] {
+    root.write("changed", &root.read("keys").replace(r#""value":"""#, r#""value":"new""#));
+    for line in [&format!("{revert} --yes"), revert, "import changed --prefix k/ --allow-incomplete"] {
         let (code, printed, why) = ann.run(line);
         assert!(code == Some(3) && printed.contains("skip\tk/b\t") && why.contains("nothing was written"), "{why}");
-        assert_eq!(root.must_run("list --count"), "201\n");
+        assert_eq!((root.must_run("list --count"), root.must_run("get k/a0")), ("2101\n".into(), "".into()));
     }
-    assert!(ann.must_run(&format!("{revert} --yes --exclude k/b")).ends_with("200 deleted\n"));
+    assert!(ann.must_run(&format!("{revert} --yes --exclude k/b")).ends_with("2100 deleted\n"));
 }
 
 #[test]
-fn revert_skips_oversized_keys_and_exits_1() {
+fn oversized_key_prevents_all_writes() {
     let cluster = Cluster::start(1);
     let shell = Shell::new(&cluster);
     let line = |key: &str, bytes: usize| json!({ "key": key, "value": "v".repeat(bytes) }).to_string();
@@ -325,18 +346,48 @@ fn revert_skips_oversized_keys_and_exits_1() {
         let (code, printed, _) = shell.run(&format!("revert --all --from file --allow-incomplete {flag}"));
         assert_eq!((code, printed.matches("skip\t").count()), (Some(1), 2), "{printed}");
     }
-    assert_eq!(shell.must_run("list"), "small\tv\n");
+    assert_eq!(shell.must_run("list"), "");
 }
 
 #[test]
-fn revert_warns_before_it_displaces_its_source() {
-    let mut cluster = Cluster::with_flags(1, &["--history-bytes", "32MiB"]);
-    cluster.start_all();
+fn import_honors_a_ttl_and_refuses_other_settings() {
+    let cluster = Cluster::start(1);
     let (node, shell) = (&cluster.nodes[0], Shell::new(&cluster));
-    (0..29).for_each(|n| node.must_put(&format!("k/{n:02}"), vec![b'v'; 1 << 20]));
-    shell.must_run("del k/ --prefix");
-    for (selection, warns) in [("k/00", false), ("k/00 k/01 k/02 k/03", true)] {
-        let error = shell.must_fail(&format!("revert {selection} --to 30"), 2, &["requires confirmation"]);
-        assert_eq!(error.contains("export --at 30"), warns, "{error}");
+    let import = "import file --allow-incomplete";
+    let sessions = r#"{"key":"new","value":"v","ttl":"1h"} {"key":"exported","value":"v","lease":7,"ttl":"1h"}
+        {"key":"permanent","value":"v","ttl":"1h"}"#;
+    shell.must_run("put permanent v");
+    shell.write("file", &format!(r#"{sessions} {{"key":"z","value":"v","expires_in":60}}"#));
+    shell.must_fail(import, 3, &["entry 4", "expires_in"]);
+    assert_eq!(revision(node), 2);
+
+    shell.write("file", sessions);
+    assert!(shell.must_run(import).ends_with("2 created, 1 updated, 0 deleted\n"));
+    for key in ["new", "exported", "permanent"] {
+        assert_ne!(shell.must_run(&format!("ttl {key}")).trim(), "none", "{key}");
+    }
+    assert_eq!(shell.must_run(import), "0 created, 0 updated, 0 deleted\n");
+}
+
+#[test]
+fn preview_shows_the_changed_line_of_a_file() {
+    let cluster = Cluster::start(1);
+    let (node, shell) = (&cluster.nodes[0], Shell::new(&cluster));
+    let file = |port| format!("# {}\nport = {port}\n", "-".repeat(60));
+    node.must_put("site.conf", file(7777));
+    node.must_put("site.conf", file(8888));
+    assert!(shell.must_run("undo 3 --dry-run").contains("\n\t-port = 8888\n\t+port = 7777\n"));
+    assert!(shell.must_run("undo 3 --dry-run -o json").contains(r"\n-port = 8888\n+port = 7777"));
+    assert!(!shell.must_run("undo 3 --yes").contains("port"), "a script's log must not have values");
+}
+
+#[test]
+fn exclude_matches_a_name_and_its_escaped_form() {
+    let cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster);
+    shell.must_run(r"put CORP\ann good");
+    for name in [r"CORP\ann", r"CORP\\ann"] {
+        shell.must_run(&format!("revert --all --to 1 --yes --exclude {name}"));
+        assert_eq!(shell.must_run(r"get CORP\ann"), "good");
     }
 }

@@ -59,7 +59,7 @@ fn check(node: &Node, (wanted, found): (Key, Key), changes: &[Key], includes_lea
     // The second key shows whether the revert is atomic.
     write(node, "k/subject", wanted);
     write(node, "k/second", Plain("old"));
-    let flag = if includes_leased { "--include-leased" } else { "" };
+    let flag = if includes_leased { "--include-leased" } else { "--exclude-leased" };
     let line = format!("revert k/ --prefix --to {} {flag}", revision(node));
     write(node, "k/subject", found);
     write(node, "k/second", Plain("new"));

@@ -333,6 +333,29 @@ impl Client {
         self.fetch(request.optional("since", since).optional("cursor", cursor)).await
     }
 
+    /// Returns a page of the changes that one revision has made, like [`Client::history`].
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Compacted`] if the history no longer has the revision, or the values that it has
+    ///   replaced.
+    /// - [`Error::Rejected`] if the revision is in the future, or `limit` or `cursor` is invalid.
+    /// - The [common errors](Error#common-errors).
+    pub async fn changes_at(
+        &self,
+        range: &Range,
+        revision: u64,
+        limit: usize,
+        cursor: Option<&str>,
+    ) -> Result<HistoryPage, Error> {
+        let request = ClientRequest::new(Method::GET, "/v1/history")
+            .range(range)
+            .parameter("since", &revision.saturating_sub(1).to_string())
+            .parameter("at", &revision.to_string())
+            .parameter("limit", &limit.to_string());
+        self.fetch(request.optional("cursor", cursor)).await
+    }
+
     /// Returns whether a revision has deleted a key, or let one expire.
     ///
     /// # Errors

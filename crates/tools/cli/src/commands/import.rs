@@ -12,9 +12,11 @@ use crate::reconcile::{Reconcile, ReconcileOptions};
 use crate::source::{BackupAccess, Completeness};
 
 const EXAMPLES: &str = "\
-The cluster at --endpoints receives the keys that differ from the source. Keys with a lease are listed and left alone,
-because their owners re-create them. If the import fails, run it again. If the cluster has keys that a complete source
-lacks, they are listed, and the exit code is 1.
+The cluster at --endpoints receives the keys that differ from the source. Up to 2,000 keys and 4 MB change atomically.
+If the import fails, run it again. A JSON line with a field such as \"ttl\": \"1h\" creates a key that expires.
+
+Keys with a lease are listed and left alone, and the exit code is 1 unless you add --exclude-leased. It is also 1 if the
+cluster has keys that a complete source lacks.
 
 Keys get new versions and revisions, so the clients of the source must list their keys again. Leases, users and roles
 are not copied. To replace etcd with an exact copy, use `raftkv restore` instead.
@@ -83,21 +85,15 @@ impl ClientCommand for Import {
             );
         }
 
-        let reconcile = Reconcile {
-            client,
-            ranges: &ranges,
-            source,
-            deletes: self.delete,
-            history_revision: None,
-            options: &self.options,
-        };
+        let reconcile =
+            Reconcile { client, ranges: &ranges, source, deletes: self.delete, saved: None, options: &self.options };
         // A dry run ends here.
         let plan = reconcile.plan(out).await.map_err(|error| keys::suggest_narrowing(error, self.prefix.as_deref()))?;
         let Some(plan) = plan else { return Ok(()) };
-        if plan.has_deletions() {
+        reconcile.check_permissions(out, &plan).await?;
+        if plan.counts.deleted > 0 {
             reconcile.confirm(&plan)?;
         }
-        let counts = reconcile.write(&plan).await?;
-        reconcile.verify(out, &plan, counts).await
+        reconcile.apply(out, plan).await
     }
 }

@@ -1,20 +1,23 @@
 //! `raftkv revert`.
 
 use clap::{ArgGroup, Args};
-use raftkv_client::Client;
+use raftkv_client::{Client, Error, Range};
+use raftkv_store::Moment;
 
-use super::{ClientCommand, Printer, Result};
+use super::{ClientCommand, CommandError, Printer, Result};
 use crate::error::warn;
 use crate::keys::KeySelection;
 use crate::reconcile::{Reconcile, ReconcileOptions};
-use crate::source::{Completeness, MomentArg, SourceArgs};
+use crate::source::saved::SavedSource;
+use crate::source::{Completeness, Contents, MomentArg, SourceArgs};
 
 const EXAMPLES: &str = "\
 Shows the differences, asks for confirmation, and writes only the keys that differ. It also deletes the keys that were
 created since. These are ordinary writes: watchers see them, and another revert undoes them.
 
-Up to 128 keys and 4 MB change atomically. If a larger revert is interrupted, run it again with the revision that it has
-printed. Keys that another client changes meanwhile are reported and not overwritten, and the exit code is then 1.
+Up to 2,000 keys and 4 MB change atomically. If a larger revert is interrupted, run it again with the revision that it
+has printed. Keys that another client changes meanwhile are reported and not overwritten, and the exit code is then 1.
+So it is if keys with a lease or a TTL are skipped without --exclude-leased.
 
 Examples:
   raftkv revert config/db --to 4711
@@ -35,7 +38,7 @@ pub struct Revert {
     #[arg(long)]
     all: bool,
 
-    /// A revision, an RFC 3339 time, or a duration ago such as 10m [default with --from: the newest
+    /// A revision, a time with a zone, or a duration ago such as 10m [default with --from: the newest
     /// state]
     #[arg(long, value_name = "MOMENT", value_parser = MomentArg::parse, required_unless_present = "from")]
     to: Option<MomentArg>,
@@ -54,7 +57,7 @@ impl ClientCommand for Revert {
     async fn send(mut self, client: &Client, out: &mut Printer) -> Result<()> {
         let ranges = self.keys.ranges()?;
         self.source.select_own_backups(client).await?;
-        let source = self.source.read(client, self.to.as_ref(), &ranges).await?;
+        let source = self.read_source(client, &ranges).await?;
         self.completeness.check(&source)?;
 
         // A range that has no keys in the source or in the cluster is probably a typo.
@@ -71,14 +74,37 @@ impl ClientCommand for Revert {
             // To repeat the revert, the user needs the revision: `--to 10m` moves with the clock.
             warn(format_args!("reverting to revision {}", source.revision));
         }
+        let saved = SavedSource::locate(client, "revert", source.revision, &ranges).await?;
         let reconcile = Reconcile {
             client,
             ranges: &ranges,
             source: &source,
             deletes: true,
-            history_revision: if self.source.from.is_none() { Some(source.revision) } else { None },
+            saved: self.source.from.is_none().then_some(&saved),
             options: &self.options,
         };
-        reconcile.run(out).await
+        // A dry run ends here.
+        let Some(plan) = reconcile.plan(out).await? else { return Ok(()) };
+        if plan.counts.total() > 0 {
+            reconcile.check_permissions(out, &plan).await?;
+            reconcile.confirm(&plan)?;
+            warn(format_args!("to undo this, revert the same keys with --to {}", plan.revision()));
+        }
+        reconcile.apply(out, plan).await
+    }
+}
+
+impl Revert {
+    /// Reads the keys at the target moment. If an interrupted revert has pushed that revision out
+    /// of the history, they come from its file.
+    async fn read_source(&self, client: &Client, ranges: &[Range]) -> Result<Contents> {
+        let read = self.source.read(client, self.to.as_ref(), ranges).await;
+        if let Err(CommandError::Client(Error::Compacted(_))) = read
+            && let Some(MomentArg { moment: Moment::Revision(revision), .. }) = self.to
+            && let Some(entries) = SavedSource::locate(client, "revert", revision, ranges).await?.load()?
+        {
+            return Ok(Contents::whole(entries, revision));
+        }
+        read
     }
 }

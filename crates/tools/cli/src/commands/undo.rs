@@ -9,15 +9,18 @@ use crate::reconcile::undo;
 use crate::reconcile::undo::UndoOptions;
 use crate::source::SourceArgs;
 use crate::source::revision::Revision;
+use crate::source::saved::SavedSource;
 
 const EXAMPLES: &str = "\
 Shows the differences, asks for confirmation, and then writes. It writes nothing if a key has changed again since (even
-back to its old value), or if a key's lease or TTL cannot be restored. Use --exclude to skip such keys.
+back to its old value), or if a key's lease or TTL cannot be restored. --exclude-changed, --exclude-leased and --exclude
+skip such keys.
 
-Up to 128 keys and 4 MB change atomically. If a larger undo is interrupted, run it again with --resume.
+Up to 2,000 keys and 4 MB change atomically. If a larger undo is interrupted, run it again.
 
 Examples:
   raftkv undo 4711
+  raftkv undo 4711 --exclude-changed
   raftkv undo 4711 --exclude app/heartbeat --from s3://backups/prod";
 
 /// Revert exactly the keys that one revision has changed
@@ -45,6 +48,7 @@ impl ClientCommand for Undo {
         let range = Range::Prefix(self.prefix.clone().unwrap_or_default().into_bytes());
         let page = client.list(&range, true, None, 1, None).await;
         let newest = page.map_err(|error| keys::suggest_narrowing(error, self.prefix.as_deref()))?.revision;
+        let saved = SavedSource::locate(client, "undo", self.revision, std::slice::from_ref(&range)).await?;
         let revision = match &self.source.from {
             Some(url) => Revision::from_backups(client, &self.source.access, url, range, self.revision).await?,
             // Check this in the client. The history is read from the previous revision on, so the
@@ -56,9 +60,7 @@ impl ClientCommand for Undo {
                 );
                 return Err(Error::Rejected(why.into()).into());
             }
-            None => {
-                Revision::from_history(client, range, self.revision).await.map_err(CommandError::suggest_backups)?
-            }
+            None => Revision::from_history(client, range, &saved).await?,
         };
         if revision.keys.is_empty() {
             return Err(CommandError::Failed(format!(
@@ -66,6 +68,6 @@ impl ClientCommand for Undo {
                 self.revision
             )));
         }
-        undo::run(client, out, revision, &self.options).await
+        undo::run(client, out, revision, self.source.from.is_none().then_some(&saved), &self.options).await
     }
 }

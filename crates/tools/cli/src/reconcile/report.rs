@@ -1,18 +1,17 @@
 //! Prints the keys that `revert`, `import` and `undo` change or skip.
 
-use raftkv_base::counted;
-use raftkv_client::ListEntry;
+use raftkv_store::undo::{Counts, Difference};
 use serde_json::json;
 
-use super::difference::Difference;
+use super::value_diff::ValueDiff;
 use crate::error::{Result, warn};
 use crate::printer::{OutputFormat, Printer, escape_line, set_bytes};
 
 /// The maximum number of keys in each printed list. A dry run and JSON output show all keys.
 const SHOWN_MAX: usize = 50;
 
-/// Longer values are truncated.
-const PREVIEW_CHARS_MAX: usize = 60;
+/// The maximum number of lines in each diff. A dry run shows all lines.
+const DIFF_LINES_MAX: usize = 20;
 
 /// Prints one line for each difference. `skipped` says why the command leaves these keys alone.
 pub fn print(out: &mut Printer, differences: &[Difference<'_>], skipped: Option<&str>, is_dry_run: bool) -> Result<()> {
@@ -31,8 +30,16 @@ pub fn print(out: &mut Printer, differences: &[Difference<'_>], skipped: Option<
             plain += &format!("\tnot {action}d: {why}");
         } else if is_dry_run || out.is_terminal() {
             // Values stay out of the log of a script, because they may be secrets.
-            let values = difference.found.as_deref().into_iter().chain(difference.wanted).map(preview);
-            plain += &format!("\t{}", Vec::from_iter(values).join(" -> "));
+            let ValueDiff { summary, lines } = ValueDiff::of(difference);
+            plain += &format!("\t{summary}");
+            let shown = if is_dry_run { usize::MAX } else { DIFF_LINES_MAX };
+            lines.iter().take(shown).for_each(|line| plain += &format!("\n\t{line}"));
+            if lines.len() > shown {
+                plain += "\n\t…; --dry-run shows the whole diff";
+            }
+            if is_dry_run && !lines.is_empty() {
+                json["diff"] = lines.join("\n").into();
+            }
         }
         out.row(&json, &["action", "key", "skipped"], &plain)?;
     }
@@ -44,15 +51,36 @@ pub fn print(out: &mut Printer, differences: &[Difference<'_>], skipped: Option<
     Ok(())
 }
 
-/// Returns the start of a text value, or the size of a binary one.
-fn preview(ListEntry { value, .. }: &ListEntry) -> String {
-    let size = counted(value.len(), "byte");
-    let text = match str::from_utf8(value) {
-        Ok(text) if !text.contains('\0') => text,
-        Ok(_) | Err(_) => return format!("({size})"),
-    };
-    match text.char_indices().nth(PREVIEW_CHARS_MAX) {
-        Some((end, _)) => format!("{:?}… ({size})", &text[..end]),
-        None => format!("{text:?}"),
+/// The last line of a command.
+pub struct Summary {
+    pub counts: Counts,
+    /// The number of keys that are left alone because they have a lease or a TTL.
+    pub leased: usize,
+    /// The number of keys that `undo --exclude-changed` leaves alone.
+    pub changed: usize,
+    pub is_atomic: bool,
+    pub revision: u64,
+}
+
+impl Summary {
+    pub fn print(&self, out: &mut Printer, is_dry_run: bool) -> Result<()> {
+        let Summary { counts: Counts { created, updated, deleted, .. }, leased, changed, is_atomic, revision } = *self;
+        let json = json!({
+            "created": created,
+            "updated": updated,
+            "deleted": deleted,
+            "leased": leased,
+            "changed": changed,
+            "atomic": is_atomic,
+            "revision": revision,
+        });
+        let label = if is_dry_run { "dry run: " } else { "" };
+        let mut plain = format!("{label}{created} created, {updated} updated, {deleted} deleted");
+        for (count, kind) in [(leased, "a lease"), (changed, "a newer write")] {
+            if count > 0 {
+                plain += &format!(", {count} with {kind} left alone");
+            }
+        }
+        out.result(&json, &plain)
     }
 }

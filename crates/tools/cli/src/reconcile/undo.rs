@@ -1,296 +1,117 @@
-//! Undoes the changes of one revision.
-//!
-//! The keys of a revision belong together. Suppose that a transaction takes 10 from an account and
-//! creates a voucher, which a client later redeems and deletes. The voucher is then back in its
-//! earlier state, but a refund would pay twice. So any later change of a key is a conflict, and
-//! nothing is written while any key cannot be undone.
-//!
-//! A large undo writes its transactions in key order, and stops at the first one that fails. An
-//! interruption therefore leaves the first keys restored, and each transaction that restored them
-//! was filled to its limit. `--resume` accepts only that pattern.
+//! Undoes the changes of one revision from the client, by the rules in [`raftkv_store::undo`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytesize::ByteSize;
 use clap::Args;
 use raftkv_base::counted;
-use raftkv_client::{Client, Error, ListEntry, Op, Txn};
+use raftkv_client::{Client, Error, Op, Range};
+use raftkv_store::undo::{ChangedKey, Decision, Difference, Policy, Reason, Rules, Tally, batches};
 
-use super::difference::Difference;
-use super::{
-    Counts, FORBIDDEN, ReconcileOptions, TOO_LARGE, batches, find_forbidden, read_limits, report, summarize,
-    warn_if_source_may_be_compacted, write_progress,
-};
+use super::ReconcileOptions;
+use super::report::{self, Summary};
+use super::transactions::{Limits, Writer, check_quota, find_forbidden, operation, warn_unless_atomic};
 use crate::error::{CommandError, Result, warn};
 use crate::printer::Printer;
-use crate::source::revision::{ChangedKey, Revision};
-
-// The reasons for which a key cannot be undone.
-const CHANGED_AGAIN: &str = "it has changed again since that revision";
-const RESTORED: &str = "it has changed again, to its earlier state; if an interrupted undo did that, add --resume";
-const UNKNOWN: &str = "it may have changed again during a gap in the backups; see `raftkv revert`";
-const HAS_LEASE: &str = "it has a lease or a TTL; add --include-leased or --exclude-leased";
-const LEASE_ENDED: &str =
-    "its earlier lease or TTL has ended; skip it with --exclude-leased, or restore it with `revert --include-leased`";
+use crate::source::revision::Revision;
+use crate::source::saved::SavedSource;
 
 #[derive(Debug, Args)]
 pub struct UndoOptions {
-    /// Resume an interrupted undo, and skip the keys that it has already restored
+    /// Leave out the keys that have changed again since the revision, and undo the rest
     #[arg(long)]
-    resume: bool,
+    exclude_changed: bool,
 
-    /// Leave out all keys that had a lease or a TTL just before or after the revision
-    #[arg(long, conflicts_with = "include_leased")]
-    exclude_leased: bool,
+    /// Has no effect, because a repeated undo always resumes
+    #[arg(long, hide = true)]
+    resume: bool,
 
     #[command(flatten)]
     common: ReconcileOptions,
 }
 
-/// The keys of a revision, by what happens to them.
+/// The keys of a revision, by what happens to them. Each list is in key order.
 #[derive(Default)]
 struct UndoPlan<'r> {
-    /// In key order. A key that the revision rewrote without a difference gets only a condition.
-    pending: Vec<Difference<'r>>,
-    /// The keys that cannot be undone, by the reason.
-    blocked: BTreeMap<&'static str, Vec<Difference<'r>>>,
-    /// The number of keys that `--exclude-leased` leaves out.
-    leased: usize,
+    /// The keys of each transaction.
+    transactions: Vec<Vec<Difference<'r>>>,
+    /// The keys that `--exclude-changed` leaves out.
+    changed: Vec<Difference<'r>>,
+    blocked: BTreeMap<Reason, Vec<Difference<'r>>>,
+    tally: Tally,
 }
 
-/// Checks all keys, shows the differences, asks, and writes them.
-pub async fn run(client: &Client, out: &mut Printer, mut revision: Revision, options: &UndoOptions) -> Result<()> {
+/// Checks all keys, shows the differences, asks, and writes them. `saved` is the file for a revision
+/// from the cluster's history.
+pub async fn run(
+    client: &Client,
+    out: &mut Printer,
+    mut revision: Revision,
+    saved: Option<&SavedSource>,
+    options: &UndoOptions,
+) -> Result<()> {
     let is_dry_run = options.common.dry_run;
     options.common.check_excludes(revision.keys.iter().map(ChangedKey::key))?;
-    revision.refresh(client).await?;
-    let limits = read_limits(client, &revision.range, revision.number - 1).await?;
-    let mut plan = UndoPlan::new(client, &revision, options, limits.value_bytes_max).await?;
+    for changed in &mut revision.keys {
+        changed.is_excluded = options.common.excludes(changed.key());
+    }
+    let limits = refresh(client, &mut revision, options).await?;
+    let plan = UndoPlan::new(&revision, options, &limits);
 
-    let writes = writes_of(&plan.pending);
+    let writes = Vec::from_iter(plan.transactions.iter().flatten().filter(|inverse| inverse.is_write()).cloned());
     report::print(out, &writes, None, is_dry_run)?;
     plan.check(out, is_dry_run)?;
-    check_quota(client, &writes).await?;
-    let history_revision = if revision.is_from_history { Some(revision.number - 1) } else { None };
-    warn_if_source_may_be_compacted(history_revision, &writes, &limits);
+    check_quota(client, plan.tally.counts).await?;
+    warn_unless_atomic(plan.transactions.len());
     if writes.iter().any(Difference::has_lease) {
         warn("warning: this changes keys with a lease or a TTL. If one is a lock, two clients may hold it");
     }
-    if is_dry_run || writes.is_empty() {
-        let label = if is_dry_run { "dry run: " } else { "" };
-        return summarize(out, label, Counts::of(&writes), plan.leased, revision.read_until);
+    if is_dry_run {
+        return plan.finish(out, plan.summary(revision.read_until), true);
     }
 
-    options.common.confirm(Counts::of(&writes))?;
-    plan.block_forbidden(client).await?;
-    plan.check(out, is_dry_run)?;
-    drop((plan, writes));
+    if !writes.is_empty() {
+        let forbidden = find_forbidden(client, &limits, &writes, Difference::lease_to_attach).await?;
+        if forbidden.is_empty() {
+            options.common.confirm(plan.tally.counts)?;
+        }
+        for key in Vec::from_iter(forbidden.iter().map(|write| write.key().to_vec())) {
+            revision.find(&key).expect("the write is of this revision").is_forbidden = true;
+        }
+    }
 
     // Check all keys again. The confirmation may have taken minutes, and each transaction checks
     // only its own keys.
+    let limits = refresh(client, &mut revision, options).await?;
+    let mut plan = UndoPlan::new(&revision, options, &limits);
+    plan.check(out, false)?;
+    if let Some(saved) = saved
+        && plan.transactions.len() > 1
+        && plan.tally.counts.history_bytes > limits.history_room_bytes
+    {
+        saved.save(&revision)?;
+    }
+    if !plan.transactions.is_empty() {
+        warn(format_args!("to undo this, revert the same keys with --to {}", revision.read_until));
+    }
+    let summary = plan.write(client, revision.read_until, options.exclude_changed).await?;
+    saved.inspect(|saved| saved.remove());
+    plan.finish(out, summary, false)
+}
+
+/// Reads what has happened to the keys and their leases, and returns the current limits.
+async fn refresh(client: &Client, revision: &mut Revision, options: &UndoOptions) -> Result<Limits, Error> {
     revision.refresh(client).await?;
-    let plan = UndoPlan::new(client, &revision, options, limits.value_bytes_max).await?;
-    plan.check(out, is_dry_run)?;
-    warn(format_args!("to undo this, revert the same keys with --to {}", revision.read_until));
-    plan.write(client, out, revision.read_until).await
-}
-
-impl<'r> UndoPlan<'r> {
-    async fn new(
-        client: &Client,
-        revision: &'r Revision,
-        options: &UndoOptions,
-        value_bytes_max: usize,
-    ) -> Result<Self> {
-        // `found` is the key as the revision left it, not as it is now. So the write's condition
-        // fails if the key has another version by then.
-        let inverse =
-            |changed: &'r ChangedKey| Difference { wanted: changed.before.as_deref(), found: changed.after.clone() };
-        let differences = Vec::from_iter(revision.keys.iter().map(inverse));
-        let ended_leases =
-            if options.common.include_leased { ended_leases(client, &differences).await? } else { BTreeSet::new() };
-        let is_left_out = |difference: &Difference<'_>| {
-            options.common.excludes(difference.key()) || (options.exclude_leased && difference.has_lease())
-        };
-        let written = written_by_earlier_run(&revision.keys, &differences, is_left_out);
-
-        let mut plan = UndoPlan::default();
-        for (position, (changed, difference)) in revision.keys.iter().zip(differences).enumerate() {
-            if is_left_out(&difference) {
-                if options.exclude_leased && difference.has_lease() {
-                    plan.leased += 1;
-                }
-                continue;
-            }
-            let is_already_undone = position < written && is_write(&difference) && is_restored(changed);
-            if is_already_undone && options.resume {
-                continue;
-            }
-
-            let obstacle = if is_already_undone {
-                Some(RESTORED)
-            } else if has_changed_again(changed) {
-                Some(CHANGED_AGAIN)
-            } else if revision.has_gap && changed.after.is_none() {
-                // The revision deleted this key. A client may have created and deleted it again
-                // during the gap, which would leave no trace.
-                Some(UNKNOWN)
-            } else if !is_write(&difference) {
-                None
-            } else if difference.has_lease() && !options.common.include_leased {
-                Some(HAS_LEASE)
-            } else if lease_to_attach(&difference).is_some_and(|lease| ended_leases.contains(&lease)) {
-                Some(LEASE_ENDED)
-            } else if !difference.fits(value_bytes_max) {
-                Some(TOO_LARGE)
-            } else {
-                None
-            };
-            match obstacle {
-                Some(reason) => plan.blocked.entry(reason).or_default().push(difference),
-                None => plan.pending.push(difference),
-            }
-        }
-        Ok(plan)
+    if options.common.include_leased {
+        mark_ended_leases(client, &mut revision.keys).await?;
     }
-
-    /// Blocks the keys that the user may not write.
-    async fn block_forbidden(&mut self, client: &Client) -> Result<(), Error> {
-        let writes = writes_of(&self.pending);
-        for batch in batches(&writes) {
-            for write in find_forbidden(client, batch, operation).await? {
-                self.blocked.entry(FORBIDDEN).or_default().push(write);
-            }
-        }
-        Ok(())
-    }
-
-    /// Prints the keys that cannot be undone, and fails if there are any.
-    fn check(&self, out: &mut Printer, is_dry_run: bool) -> Result<()> {
-        for (reason, differences) in &self.blocked {
-            report::print(out, differences, Some(reason), is_dry_run)?;
-        }
-        if self.blocked.is_empty() {
-            return Ok(());
-        }
-        let mut why = "nothing was written; use --exclude to skip the keys that cannot be undone".to_owned();
-        for (reason, differences) in &self.blocked {
-            why += &format!("\n  {}: {reason}", counted(differences.len(), "key"));
-        }
-        Err(CommandError::Failed(why))
-    }
-
-    /// Writes the pending keys, and prints the result. The cluster is at `revision`.
-    async fn write(&self, client: &Client, out: &mut Printer, mut revision: u64) -> Result<()> {
-        let batches = batches(&self.pending);
-        if batches.len() > 1 {
-            warn("the undo takes several transactions; if it is interrupted, run it again with --resume");
-        }
-        let mut counts = Counts::default();
-        let progress = write_progress(self.pending.len());
-        for batch in batches {
-            let writes = writes_of(batch);
-            let conditions = Vec::from_iter(batch.iter().map(Difference::condition));
-            let operations = Vec::from_iter(writes.iter().map(operation));
-            let txn = Txn { when: conditions, then: operations, or_else: Vec::new() };
-            let response = client.txn(&txn).await.map_err(|error| counts.interrupted(error))?;
-            if !response.succeeded {
-                return Err(CommandError::Failed(format!(
-                    "the undo stopped after {}, because another client has changed a key; to see which, run it \
-                     again with --resume",
-                    counted(counts.total(), "key")
-                )));
-            }
-            revision = response.revision.unwrap_or(revision);
-            counts.add(&writes);
-            progress.inc(batch.len() as u64);
-        }
-        drop(progress);
-        summarize(out, "", counts, self.leased, revision)
-    }
+    let first = Range::Key(revision.keys[0].key().to_vec());
+    Limits::read(client, &first, revision.number).await
 }
 
-/// Fails if the store would reach its quota before the last transaction.
-async fn check_quota(client: &Client, writes: &[Difference<'_>]) -> Result<()> {
-    let growth_bytes = writes.iter().map(Difference::growth_bytes).sum::<i64>().max(0).unsigned_abs();
-    let room_bytes = client.status().await?.quota_room_bytes;
-    if growth_bytes > room_bytes {
-        return Err(CommandError::Failed(format!(
-            "nothing was written; the keys need {}, but the store has room for {}. Delete other keys, or raise \
-             the quota",
-            ByteSize(growth_bytes),
-            ByteSize(room_bytes)
-        )));
-    }
-    Ok(())
-}
-
-/// Returns how many of the first keys an interrupted undo can have written. Each of its
-/// transactions has changed consecutive keys in one revision, and had no room for the next key.
-///
-/// For example, 300 small keys take transactions of 128, 128 and 44 keys. If the first 128 changed
-/// in one later revision, the result is 128. If only the first 100 did, another client wrote them,
-/// and the result is 0.
-fn written_by_earlier_run(
-    keys: &[ChangedKey],
-    differences: &[Difference<'_>],
-    is_left_out: impl Fn(&Difference<'_>) -> bool,
-) -> usize {
-    let needs_write = |position: &usize| is_write(&differences[*position]) && !is_left_out(&differences[*position]);
-    let writes = Vec::from_iter((0..keys.len()).filter(needs_write));
-    // Consecutive keys whose next change has the same revision were written by one transaction.
-    let next_change = |position: usize| (has_changed_again(&keys[position]), keys[position].next_revision);
-    let mut transactions = writes.chunk_by(|one, other| next_change(*one) == next_change(*other)).peekable();
-
-    let mut written = 0;
-    while let Some(transaction) = transactions.next() {
-        let was_full = match transactions.peek() {
-            // The next key would have needed a second batch.
-            Some(next) => batches(&differences[written..=next[0]]).len() > 1,
-            None => true,
-        };
-        if !was_full || !has_changed_again(&keys[transaction[0]]) {
-            break;
-        }
-        written = transaction[transaction.len() - 1] + 1;
-    }
-    written
-}
-
-/// Returns what an undo restores of a key: its value and its lease ID. Each TTL has its own lease.
-fn state(entry: Option<&ListEntry>) -> Option<(&[u8], u64)> {
-    entry.map(|entry| (&entry.value[..], entry.lease))
-}
-
-fn is_write(difference: &Difference<'_>) -> bool {
-    state(difference.wanted) != state(difference.found.as_deref())
-}
-
-fn writes_of<'r>(differences: &[Difference<'r>]) -> Vec<Difference<'r>> {
-    differences.iter().filter(|difference| is_write(difference)).cloned().collect()
-}
-
-fn has_changed_again(changed: &ChangedKey) -> bool {
-    changed.next_revision != 0
-        || changed.current_revision != changed.after.as_ref().map_or(0, |after| after.mod_revision)
-}
-
-/// Whether a key is back in its earlier state, and no other change of it is known.
-fn is_restored(changed: &ChangedKey) -> bool {
-    changed.is_as_before && !changed.has_more_changes
-}
-
-/// Returns the key's earlier lease, if the revision has detached the key from it.
-fn lease_to_attach(difference: &Difference<'_>) -> Option<u64> {
-    let lease = difference.wanted?.lease;
-    let is_attached = difference.found.as_ref().is_some_and(|found| found.lease == lease);
-    if lease == 0 || is_attached { None } else { Some(lease) }
-}
-
-/// Returns the leases that the keys need, but that no longer exist. A TTL ends with the write that
-/// replaces it.
-async fn ended_leases(client: &Client, differences: &[Difference<'_>]) -> Result<BTreeSet<u64>, Error> {
+/// Marks the keys whose earlier lease no longer exists. A TTL ends with the write that replaces it.
+async fn mark_ended_leases(client: &Client, keys: &mut [ChangedKey]) -> Result<(), Error> {
     let mut ended = BTreeSet::new();
-    for lease in BTreeSet::from_iter(differences.iter().filter_map(lease_to_attach)) {
+    for lease in BTreeSet::from_iter(keys.iter().filter_map(|changed| changed.inverse().lease_to_attach())) {
         match client.time_left(lease).await {
             Ok(_) => {}
             Err(Error::NotFound(_)) => {
@@ -299,39 +120,134 @@ async fn ended_leases(client: &Client, differences: &[Difference<'_>]) -> Result
             Err(error) => return Err(error),
         }
     }
-    Ok(ended)
+    for changed in keys {
+        changed.has_lease_ended = changed.inverse().lease_to_attach().is_some_and(|lease| ended.contains(&lease));
+    }
+    Ok(())
 }
 
-/// Returns the operation that restores a key with its earlier lease, for `/v1/txn`.
-fn operation(write: &Difference<'_>) -> Op {
-    write.operation(lease_to_attach(write))
+impl<'r> UndoPlan<'r> {
+    fn new(revision: &'r Revision, options: &UndoOptions, limits: &Limits) -> Self {
+        let policy = Policy { leased: options.common.leased(), excludes_changed: options.exclude_changed };
+        let mut rules = Rules::new(policy, limits.value_bytes_max);
+        let mut plan = UndoPlan::default();
+        for batch in batches(&revision.keys, limits.keys_max, |size, changed| size.with(&changed.inverse())) {
+            let mut pending = Vec::new();
+            for (changed, decision) in batch.iter().zip(rules.decide(batch)) {
+                let inverse = changed.inverse();
+                plan.tally.add(&inverse, decision);
+                match decision {
+                    Decision::Pending => pending.push(inverse),
+                    Decision::Blocked(reason) => plan.blocked.entry(reason).or_default().push(inverse),
+                    Decision::Excluded(Reason::Changed) => plan.changed.push(inverse),
+                    Decision::Excluded(_) | Decision::AlreadyUndone | Decision::Ignored => {}
+                }
+            }
+            plan.transactions.push(pending);
+        }
+        if plan.tally.is_atomic(limits.keys_max) {
+            plan.transactions = vec![plan.transactions.concat()];
+        }
+        plan.transactions.retain(|keys| keys.iter().any(Difference::is_write));
+        plan
+    }
+
+    /// Prints the keys that cannot be undone, and fails if there are any.
+    fn check(&self, out: &mut Printer, is_dry_run: bool) -> Result<()> {
+        if self.blocked.is_empty() {
+            return Ok(());
+        }
+        let mut why = "nothing was written, because some keys cannot be undone".to_owned();
+        for (reason, keys) in &self.blocked {
+            report::print(out, keys, Some(&reason.to_string()), is_dry_run)?;
+            why += &format!("\n  {}: {reason}; {}", counted(keys.len(), "key"), advice(*reason));
+        }
+        Err(CommandError::Failed(why))
+    }
+
+    /// Writes the transactions in key order. The cluster is at `revision`.
+    async fn write(&mut self, client: &Client, revision: u64, excludes_changed: bool) -> Result<Summary> {
+        let keys = self.transactions.iter().map(Vec::len).sum();
+        let restore = |inverse: &Difference<'_>| -> Op { operation(inverse, inverse.lease_to_attach()) };
+        let mut writer = Writer::new(client, keys, revision, &restore).only_if(|inverse| inverse.is_write());
+        for keys in &self.transactions {
+            if excludes_changed {
+                self.changed.extend(writer.write_unchanged(keys).await?);
+            } else if !writer.write_all(keys).await? {
+                return Err(CommandError::Failed(format!(
+                    "the undo stopped after {}, because another client has changed a key. Run it again to see \
+                     which, or add --exclude-changed",
+                    counted(writer.counts.total(), "key")
+                )));
+            }
+        }
+        Ok(Summary { counts: writer.counts, ..self.summary(writer.revision) })
+    }
+
+    fn summary(&self, revision: u64) -> Summary {
+        Summary {
+            counts: self.tally.counts,
+            leased: self.tally.excluded.get(&Reason::Leased).copied().unwrap_or(0),
+            changed: self.changed.len(),
+            is_atomic: self.transactions.len() <= 1,
+            revision,
+        }
+    }
+
+    /// Prints what the undo has left out, and its totals.
+    fn finish(&self, out: &mut Printer, summary: Summary, is_dry_run: bool) -> Result<()> {
+        report::print(out, &self.changed, Some(&Reason::Changed.to_string()), is_dry_run)?;
+        if self.tally.already_undone > 0 {
+            warn(format_args!("already undone: {}", counted(self.tally.already_undone, "key")));
+        }
+        summary.print(out, is_dry_run)
+    }
+}
+
+fn advice(reason: Reason) -> &'static str {
+    match reason {
+        Reason::Changed => "add --exclude-changed to keep the newer writes, and undo the rest",
+        Reason::Unknown => "use `raftkv revert`, or skip it with --exclude",
+        Reason::Leased => "add --include-leased or --exclude-leased",
+        Reason::LeaseEnded => "skip it with --exclude-leased, or restore it with `revert --include-leased`",
+        Reason::TooLarge => "see --max-value-bytes, or skip it with --exclude",
+        Reason::Forbidden => "narrow the undo with --prefix, or skip it with --exclude",
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::io;
+    use std::borrow::Cow;
 
     use raftkv::{Config, Server};
-    use raftkv_client::Range;
+    use raftkv_client::ListEntry;
 
     use super::*;
-    use crate::printer::OutputFormat;
 
     #[tokio::test]
-    async fn change_after_the_check_stops_the_writes() {
+    async fn change_after_the_check_is_never_overwritten() {
         let server = Server::start(Config::temporary()).await.unwrap();
         let client = Client::new(&server.addresses().client_url).unwrap();
         let entries =
             Vec::from_iter((100..400).map(|n| ListEntry { key: n.to_string().into(), ..ListEntry::default() }));
-        let mut pending = Vec::from_iter(entries.iter().map(|entry| Difference { wanted: Some(entry), found: None }));
-        // Even a key that needs no write must be unchanged.
-        let mod_revision = client.put("300", "").await.unwrap();
-        pending[200].found = Some(Box::new(ListEntry { mod_revision, ..entries[200].clone() }));
-        let revision = client.put("300", "").await.unwrap();
+        for (excludes_changed, keys_afterward) in [(false, 102), (true, 300)] {
+            client.delete_all().await.unwrap();
+            let mut pending =
+                Vec::from_iter(entries.iter().map(|entry| Difference { wanted: Some(entry), found: None }));
+            // Even a key that needs no write must be unchanged.
+            let mod_revision = client.put("200", "").await.unwrap();
+            pending[100].found = Some(Cow::Owned(ListEntry { mod_revision, ..entries[100].clone() }));
+            client.put("200", "").await.unwrap();
+            let revision = client.put("399", "theirs").await.unwrap();
 
-        let mut out = Printer::with_writer(OutputFormat::Plain, io::sink());
-        let error = UndoPlan { pending, ..UndoPlan::default() }.write(&client, &mut out, revision).await.unwrap_err();
-        assert!(error.to_string().contains("stopped after 128 keys"), "{error}");
-        assert_eq!(client.count(&Range::Prefix(Vec::new())).await.unwrap(), 129);
+            let mut plan =
+                UndoPlan { transactions: pending.chunks(100).map(Vec::from).collect(), ..UndoPlan::default() };
+            match plan.write(&client, revision, excludes_changed).await {
+                Ok(summary) => assert_eq!((summary.counts.created, summary.changed), (298, 2)),
+                Err(error) => assert!(error.to_string().contains("stopped after 100 keys"), "{error}"),
+            }
+            assert_eq!(client.count(&Range::Prefix(Vec::new())).await.unwrap(), keys_afterward);
+            assert_eq!(client.get("399").await.unwrap().unwrap().value, "theirs");
+        }
     }
 }

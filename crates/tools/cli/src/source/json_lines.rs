@@ -10,8 +10,12 @@
 //! A file is *complete* if the marker of its last entry matches the count and the checksum of all
 //! its keys. A complete file has all keys of the marker's ranges. White space and the order of an
 //! object's fields do not matter. See `docs/design/backup/backups.md`.
+//!
+//! Another program may give an entry a `ttl`, as in a transaction's `put`.
 
+use std::collections::BTreeMap;
 use std::io::{self, BufRead};
+use std::time::Duration;
 
 use raftkv_client::{ListEntry, Range};
 use serde::{Deserialize, Serialize};
@@ -23,6 +27,14 @@ use crate::printer::describe;
 
 const FORMATS_HINT: &str =
     "; it must be the output of `raftkv export`, or a regular file with a backup or an etcd snapshot";
+
+/// The longest TTL that the server accepts.
+const TTL_MAX: Duration = Duration::from_hours(3660 * 24);
+
+/// Names that other formats use for an expiry, a condition or an encoding. Names with `ttl`, `lease`
+/// or `expir` count, too.
+const SETTINGS: &[&str] =
+    &["base64", "deadline", "delete", "deleted", "encoding", "ex", "exat", "if", "nx", "px", "pxat", "timeout", "xx"];
 
 /// The field `export_end`.
 #[derive(Serialize, Deserialize)]
@@ -95,14 +107,17 @@ impl LineEncoder {
 /// Reads a sequence of JSON objects, and keeps the wanted keys.
 pub fn read(input: impl BufRead, is_wanted: impl Fn(&[u8]) -> bool) -> io::Result<Contents> {
     let mut entries = Vec::new();
+    let mut ttls = BTreeMap::new();
     let mut digest = KeyDigest::default();
     let mut last_marker = None;
     for (json, number) in Deserializer::from_reader(input).into_iter().zip(1_u64..) {
+        let json: Result<Value, _> = json;
+        let has_key = json.as_ref().is_ok_and(|json| json.get("key").or(json.get("key_base64")).is_some());
         let invalid = |why: String| {
-            let hint = if number == 1 { FORMATS_HINT } else { "" };
+            let hint = if number == 1 && !has_key { FORMATS_HINT } else { "" };
             io::Error::other(format!("entry {number} {why}{hint}"))
         };
-        let (entry, marker) = match json {
+        let Line { entry, ttl, marker } = match json {
             Ok(json) => parse(json).map_err(invalid)?,
             Err(error) if error.is_io() => return Err(error.into()),
             Err(error) => return Err(invalid(format!("is not a complete JSON object: {error}"))),
@@ -110,6 +125,7 @@ pub fn read(input: impl BufRead, is_wanted: impl Fn(&[u8]) -> bool) -> io::Resul
         digest.add(&entry.key);
         last_marker = marker;
         if is_wanted(&entry.key) {
+            ttls.extend(ttl.map(|ttl| (entry.key.clone(), ttl)));
             entries.push(entry);
         }
     }
@@ -122,10 +138,16 @@ pub fn read(input: impl BufRead, is_wanted: impl Fn(&[u8]) -> bool) -> io::Resul
     if let Some(pair) = entries.windows(2).find(|pair| pair[0].key == pair[1].key) {
         return Err(io::Error::other(format!("it has the key \"{}\" twice", pair[0].key.escape_ascii())));
     }
-    Ok(Contents { entries, revision: 0, is_etcd: false, scope: digest.scope(last_marker) })
+    Ok(Contents { entries, ttls, revision: 0, is_etcd: false, scope: digest.scope(last_marker) })
 }
 
-fn parse(json: Value) -> Result<(ListEntry, Option<EndMarker>), String> {
+struct Line {
+    entry: ListEntry,
+    ttl: Option<Duration>,
+    marker: Option<EndMarker>,
+}
+
+fn parse(json: Value) -> Result<Line, String> {
     // Require both fields. Otherwise, importing a list of keys without values would overwrite each
     // value with an empty one.
     for field in ["key", "value"] {
@@ -137,8 +159,35 @@ fn parse(json: Value) -> Result<(ListEntry, Option<EndMarker>), String> {
     }
     // A marker without all of its fields proves nothing, so the file counts as incomplete.
     let marker = EndMarker::deserialize(&json["export_end"]).ok();
-    let entry = ListEntry::deserialize(json).map_err(|error| format!("is invalid: {error}"))?;
-    Ok((entry, marker))
+    let mut fields = json.as_object().into_iter().flatten();
+    if let Some((name, _)) = fields.find(|(name, value)| !value.is_null() && is_unsupported_setting(name)) {
+        return Err(format!(
+            "has the field {name:?}, which would have no effect; remove it, or use \"ttl\" for an expiry"
+        ));
+    }
+    let ttl = parse_ttl(&json["ttl"])?;
+    let mut entry = ListEntry::deserialize(json).map_err(|error| format!("is invalid: {error}"))?;
+    if ttl.is_some() {
+        // The TTL replaces the lease of an exported key.
+        entry.lease = 0;
+    }
+    Ok(Line { entry, ttl, marker })
+}
+
+fn is_unsupported_setting(field: &str) -> bool {
+    let name = field.to_ascii_lowercase();
+    let is_expiry =
+        name.starts_with("ttl") || name.ends_with("ttl") || name.starts_with("lease") || name.contains("expir");
+    !matches!(field, "ttl" | "lease") && (is_expiry || SETTINGS.contains(&name.as_str()))
+}
+
+fn parse_ttl(json: &Value) -> Result<Option<Duration>, String> {
+    if json.is_null() {
+        return Ok(None);
+    }
+    let ttl = json.as_str().and_then(raftkv_store::duration::parse);
+    let ttl = ttl.filter(|ttl| (Duration::from_millis(1)..=TTL_MAX).contains(ttl));
+    ttl.map(Some).ok_or_else(|| format!("has the ttl {json}, but needs a duration like \"30s\" or \"2h\", up to 3660d"))
 }
 
 #[cfg(test)]
@@ -228,6 +277,8 @@ mod tests {
         let first = r#"{"key":"b","value_base64":"/w=="}"#;
         let with = |second: &str| read(format!("{first}\n\n{second}").as_bytes(), |_| true);
         assert_eq!(with(r#"{"key":"a","value":""}"#).unwrap().entries[1].value, b"\xff");
+        let harmless = r#"{"key":"a","value":"","export_start":true,"settled":1,"expires":null,"ttl":null}"#;
+        assert!(with(harmless).unwrap().ttls.is_empty());
         assert_eq!(read(&b"\n"[..], |_| true).unwrap_err().to_string(), "it is empty");
         for (second, why) in [
             (r#"{"key":"a"}"#, "entry 2 needs either value"),
@@ -237,6 +288,11 @@ mod tests {
                 "entry 2 is not a complete JSON object: EOF while parsing a string at line 3",
             ),
             (r#"{"key":"a","value":5}"#, "entry 2 is invalid"),
+            (r#"{"key":"a","value":"","ttl":3600}"#, "has the ttl 3600, but needs a duration"),
+            (r#"{"key":"a","value":"","ttl":"0s"}"#, "needs a duration"),
+            (r#"{"key":"a","value":"","TTL":"1h"}"#, "the field \"TTL\""),
+            (r#"{"key":"a","value":"","expiresAt":1}"#, "the field \"expiresAt\""),
+            (r#"{"key":"a","value":"","encoding":"hex"}"#, "the field \"encoding\""),
             ("[]", "entry 2 needs either key"),
             (first, "the key \"b\" twice"),
         ] {

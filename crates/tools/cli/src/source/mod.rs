@@ -6,27 +6,34 @@
 
 pub mod json_lines;
 pub mod revision;
+pub mod saved;
 
+use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::OnceLock;
+use std::time::Duration;
 
 use clap::Args;
 use futures_util::TryStreamExt;
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use raftkv_backup::fetch::{Archived, Fetch, Fetched};
 use raftkv_backup::member_directory::find_store;
 use raftkv_backup::{BackupStatus, ClusterTimeline, Identities, LocalChain, Location, etcd_snapshot, restore};
+use raftkv_base::message::quote;
 use raftkv_base::rare_paths::Threshold;
+use raftkv_base::text;
 use raftkv_client::{Client, Error, ListEntry, Range, Status};
 use raftkv_config::kind::Declare;
 use raftkv_etcd_proto::mvccpb;
 use raftkv_log::{SNAPSHOT_MAGIC, offline};
 use raftkv_store::backup::{State, Store};
 use raftkv_store::moment::{self, Time};
-use raftkv_store::{KeyValue, Moment, PastChange};
+pub use raftkv_store::undo::entry;
+use raftkv_store::{Moment, PastChange};
 use serde::Deserialize;
 
 use crate::error::{CommandError, Result, warn};
@@ -40,6 +47,8 @@ pub const PAGE_KEYS: Threshold = Threshold { normal: 10_000, tiny: 2 };
 pub struct Contents {
     /// In key order.
     pub entries: Vec<ListEntry>,
+    /// The TTL of each key that gets one when it is written.
+    pub ttls: BTreeMap<Vec<u8>, Duration>,
     /// The source's revision, or 0 if it has none.
     pub revision: u64,
     /// Whether the source is a snapshot of etcd.
@@ -74,8 +83,9 @@ impl Scope {
 
 impl Contents {
     /// Returns the contents of a source that is a whole store.
-    fn whole(entries: Vec<ListEntry>, revision: u64) -> Self {
-        Contents { entries, revision, is_etcd: false, scope: Scope::Complete(vec![Range::Prefix(Vec::new())]) }
+    pub fn whole(entries: Vec<ListEntry>, revision: u64) -> Self {
+        let scope = Scope::Complete(vec![Range::Prefix(Vec::new())]);
+        Contents { entries, ttls: BTreeMap::new(), revision, is_etcd: false, scope }
     }
 
     /// Fails if the source is not complete.
@@ -209,7 +219,7 @@ impl BackupAccess {
     pub async fn read(&self, url: &OsStr, at: Option<&MomentArg>, ranges: &[Range]) -> Result<Contents> {
         let is_wanted = |key: &[u8]| ranges.iter().any(|range| range.contains(key));
         if url == "-" && at.is_none() {
-            let contents = json_lines::read(io::stdin().lock(), is_wanted);
+            let contents = json_lines::read(BufReader::new(text::decode(io::stdin().lock())), is_wanted);
             return contents.map_err(|why| CommandError::File(format!("cannot read stdin: {why}")));
         }
         let location = Location::parse(url).map_err(CommandError::Usage)?;
@@ -270,7 +280,7 @@ fn read_fetched(fetched: Fetched, is_wanted: impl Fn(&[u8]) -> bool) -> Result<C
         let entries = keys.into_iter().map(etcd_entry).collect();
         Ok(Contents { is_etcd: true, ..Contents::whole(entries, revision) })
     } else {
-        json_lines::read(BufReader::new(start.chain(file)), is_wanted).map_err(unreadable)
+        json_lines::read(BufReader::new(text::decode(start.chain(file))), is_wanted).map_err(unreadable)
     }
 }
 
@@ -297,7 +307,8 @@ fn read_data_directory(path: &Path, at: Option<&MomentArg>) -> Result<State> {
     let salvaged = offline::salvage::<Store>(path).map_err(|error| CommandError::File(error.to_string()))?;
     // A revert to a partial state would delete the keys that are missing from it.
     if let Some(error) = salvaged.corruption.first() {
-        return Err(CommandError::File(format!("{error}. For the readable keys, run: raftkv inspect --keys {name}")));
+        let command = format!("raftkv inspect --keys {}", quote(path));
+        return Err(CommandError::File(format!("{error}. For the readable keys, run: {command}")));
     }
     Ok(salvaged.state.expect_loaded().clone())
 }
@@ -388,7 +399,9 @@ pub async fn own_timeline(client: &Client) -> Result<ClusterTimeline> {
 /// Like [`list`], but returns all keys at once.
 async fn collect(client: &Client, at: Option<&MomentArg>, ranges: &[Range]) -> Result<Contents, Error> {
     let mut entries = Vec::new();
-    let add = |page| {
+    let progress = read_progress();
+    let add = |page: Vec<ListEntry>| {
+        progress.inc(page.len() as u64);
         entries.extend(page);
         Ok::<_, Error>(())
     };
@@ -422,16 +435,10 @@ pub async fn list<E: From<Error>>(
     Ok(revision)
 }
 
-/// Converts a key of a store that was loaded into this process.
-pub fn entry(key: &[u8], KeyValue { value, revisions }: &KeyValue) -> ListEntry {
-    ListEntry {
-        key: key.to_vec(),
-        value: value.to_vec(),
-        create_revision: revisions.create,
-        mod_revision: revisions.modify,
-        version: revisions.version,
-        lease: revisions.lease,
-    }
+/// Returns a counter of the keys that are read, which shows only on a terminal.
+pub fn read_progress() -> ProgressBar {
+    let style = ProgressStyle::with_template("reading {pos} keys").expect("the template is valid");
+    ProgressBar::no_length().with_style(style).with_finish(ProgressFinish::AndClear)
 }
 
 /// Converts a key of a snapshot of etcd.

@@ -8,9 +8,12 @@ use std::ffi::OsStr;
 use raftkv_backup::Location;
 use raftkv_base::rare_paths::Threshold;
 use raftkv_client::{Change, Client, Error, KeyVersion, ListEntry, Range};
+use raftkv_store::undo::{ChangedKey, Since};
+use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{BackupAccess, MomentArg, entry};
+use super::saved::SavedSource;
+use super::{BackupAccess, MomentArg, entry, read_progress};
 use crate::error::{CommandError, Result};
 
 const PAGE_CHANGES: Threshold = Threshold { normal: 10_000, tiny: 1 };
@@ -19,76 +22,30 @@ const PAGE_CHANGES: Threshold = Threshold { normal: 10_000, tiny: 1 };
 const SINGLE_READS_MAX: Threshold = Threshold { normal: 128, tiny: 1 };
 
 /// The changes of one revision within a range.
+#[derive(Serialize, Deserialize)]
 pub struct Revision {
     pub number: u64,
-    pub range: Range,
+    range: Range,
     /// In key order.
     pub keys: Vec<ChangedKey>,
-    /// Whether the revision was read from the cluster's history, and not from backups.
-    pub is_from_history: bool,
-    /// Whether some later revisions were found neither in the history nor in the archive.
-    pub has_gap: bool,
     /// The later changes have been read up to this revision.
     pub read_until: u64,
 }
 
-/// The versions of a key around a revision. `None` means that the key did not exist.
-///
-/// A deletion can have millions of these, so they are small, and hold each value only once.
-#[derive(Default)]
-pub struct ChangedKey {
-    pub before: Option<Box<ListEntry>>,
-    pub after: Option<Box<ListEntry>>,
-    /// The key's revision as of the last [`Revision::refresh`], or 0 if it did not exist.
-    pub current_revision: u64,
-    /// Whether the key had the value and the lease of `before` at the last refresh.
-    pub is_as_before: bool,
-    /// The first later revision that has changed the key, or 0. `current_revision` cannot show that
-    /// a deleted key was created and deleted again.
-    pub next_revision: u64,
-    /// Whether a revision after `next_revision` has changed the key, too.
-    pub has_more_changes: bool,
-}
-
-impl ChangedKey {
-    pub fn key(&self) -> &[u8] {
-        &self.before.as_ref().or(self.after.as_ref()).expect("the key has a version").key
-    }
-
-    /// Records that a later revision has changed the key. Revisions may be reported in any order,
-    /// and more than once.
-    fn add_later_change(&mut self, revision: u64) {
-        if self.next_revision == 0 {
-            self.next_revision = revision;
-        }
-        self.has_more_changes |= revision != self.next_revision;
-        self.next_revision = self.next_revision.min(revision);
-    }
-}
-
 impl Revision {
-    /// Reads the revision `number` and all later changes from the cluster's history.
-    pub async fn from_history(client: &Client, range: Range, number: u64) -> Result<Self, Error> {
-        let mut keys = BTreeMap::<_, ChangedKey>::new();
-        let mut read_until = number;
-        let add = |Change { revision, key, after, prev, .. }: Change| {
-            read_until = read_until.max(revision);
-            let changed = keys.entry(key.clone()).or_default();
-            if revision == number {
-                // The history does not report the create revision.
-                let entry = |KeyVersion { value, mod_revision, version, lease }| {
-                    Box::new(ListEntry { key: key.clone(), value, create_revision: 0, mod_revision, version, lease })
-                };
-                changed.before = prev.map(entry);
-                changed.after = after.map(entry);
-            } else {
-                changed.add_later_change(revision);
-            }
+    /// Reads a revision from the cluster's history, or else from the file of an interrupted undo.
+    pub async fn from_history(client: &Client, range: Range, saved: &SavedSource) -> Result<Self> {
+        let number = saved.revision;
+        let error = match read_changes(client, &range, number).await {
+            Ok(keys) => return Ok(Revision { number, range, keys, read_until: number }),
+            Err(error @ Error::Compacted(_)) => error,
+            Err(error) => return Err(error.into()),
         };
-        visit_history(client, &range, number - 1, add).await?;
-        // Drop the keys that only later revisions have changed.
-        let keys = keys.into_values().filter(|changed| changed.before.is_some() || changed.after.is_some()).collect();
-        Ok(Revision { number, range, keys, is_from_history: true, has_gap: false, read_until })
+        let mut revision: Revision = saved.load()?.ok_or_else(|| CommandError::suggest_backups(error))?;
+        // The keys were checked just before the first write. As in an undo that is not interrupted,
+        // a key that has come and gone since then may go unnoticed.
+        revision.read_until = revision.read_until.max(revision.oldest_in_history(client).await?);
+        Ok(revision)
     }
 
     /// Reads the revision `number` from the backups. Also reads the later changes from the backups
@@ -101,7 +58,7 @@ impl Revision {
         number: u64,
     ) -> Result<Self> {
         let keys = compare_states(access, url, &range, number).await?;
-        let mut revision = Revision { number, range, keys, is_from_history: false, has_gap: false, read_until: number };
+        let mut revision = Revision { number, range, keys, read_until: number };
         // Only deleted keys need the archive. Other keys show a later change in their
         // `mod_revision`.
         let has_deletions = revision.keys.iter().any(|changed| changed.after.is_none());
@@ -111,7 +68,8 @@ impl Revision {
         // Ask again, because the archive may have advanced `read_until`. If changes are still
         // missing, skip to the cluster's current revision, which any list returns.
         if !revision.history_continues(client).await? {
-            revision.has_gap = true;
+            let is_missing = |changed: &&mut ChangedKey| changed.after.is_none() && changed.since == Since::Unchanged;
+            revision.keys.iter_mut().filter(is_missing).for_each(|changed| changed.since = Since::Unknown);
             revision.read_until = client.list(&revision.range, true, None, 1, None).await?.revision;
         }
         Ok(revision)
@@ -119,7 +77,11 @@ impl Revision {
 
     /// Whether the cluster's history has all changes that have not been read yet.
     async fn history_continues(&self, client: &Client) -> Result<bool, Error> {
-        Ok(client.history(&self.range, None, 1, None).await?.oldest.revision <= self.read_until)
+        Ok(self.oldest_in_history(client).await? <= self.read_until)
+    }
+
+    async fn oldest_in_history(&self, client: &Client) -> Result<u64, Error> {
+        Ok(client.history(&self.range, None, 1, None).await?.oldest.revision)
     }
 
     /// Adds the later changes up to the end of the archive, or up to its next gap.
@@ -128,58 +90,107 @@ impl Revision {
         let directory = std::env::temp_dir();
         let fetch = access.prepare(None, &directory)?;
         let number = self.number;
-        let add = |key: &[u8], revision| self.add_later_change(key, revision);
+        let add = |key: &[u8], _| {
+            if let Some(changed) = self.find(key) {
+                changed.since = Since::Changed;
+            }
+        };
         self.read_until = fetch.visit_later_keys(&location, number, add).await?;
         Ok(())
     }
 
-    /// Reads the current versions of the keys, and their changes since the last call.
+    /// Reads what has happened to the keys since the last call.
     pub async fn refresh(&mut self, client: &Client) -> Result<(), Error> {
-        let ranges = self.key_ranges();
-        for changed in &mut self.keys {
-            changed.current_revision = 0;
-            changed.is_as_before = changed.before.is_none();
-        }
+        let ranges = covering(&Vec::from_iter(&self.keys));
+        let mut exists = vec![false; self.keys.len()];
+        let progress = read_progress();
         let set_current = |page: Vec<ListEntry>| {
+            progress.inc(page.len() as u64);
             for entry in page {
-                if let Some(changed) = self.find(&entry.key) {
-                    changed.current_revision = entry.mod_revision;
-                    changed.is_as_before = changed
-                        .before
-                        .as_ref()
-                        .is_some_and(|before| before.value == entry.value && before.lease == entry.lease);
+                let Some(position) = self.position(&entry.key) else { continue };
+                exists[position] = true;
+                let changed = &mut self.keys[position];
+                if entry.mod_revision != changed.inverse().found_revision() {
+                    changed.set_changed(Some((&entry.value, entry.lease)));
                 }
             }
             Ok::<_, Error>(())
         };
         let listed = super::list(client, None, &ranges, set_current).await?;
 
-        let range = self.range.clone();
-        let since = self.read_until;
-        visit_history(client, &range, since, |change| self.add_later_change(&change.key, change.revision)).await?;
+        let mut still_deleted = Vec::new();
+        for (changed, _) in self.keys.iter_mut().zip(exists).filter(|(_, exists)| !exists) {
+            match changed.since {
+                Since::Unchanged if changed.after.is_none() => still_deleted.push(&*changed),
+                Since::Unknown => {}
+                Since::Unchanged | Since::Changed | Since::Restored => changed.set_changed(None),
+            }
+        }
+        // Only the history shows that a missing key was created and deleted again.
+        for range in covering(&still_deleted) {
+            self.read_later_changes(client, &range).await?;
+        }
         self.read_until = listed;
         Ok(())
     }
 
-    fn add_later_change(&mut self, key: &[u8], revision: u64) {
-        if let Some(changed) = self.find(key) {
-            changed.add_later_change(revision);
+    async fn read_later_changes(&mut self, client: &Client, range: &Range) -> Result<(), Error> {
+        let since = self.read_until.to_string();
+        let mut cursor = None;
+        loop {
+            let page = client.history(range, Some(&since), PAGE_CHANGES.get(), cursor.as_deref()).await?;
+            for Change { key, after, .. } in page.changes {
+                // The newest change of a key comes first.
+                if let Some(changed) = self.find(&key).filter(|changed| changed.since == Since::Unchanged) {
+                    changed.set_changed(after.as_ref().map(|after| (&after.value[..], after.lease)));
+                }
+            }
+            cursor = page.cursor;
+            if cursor.is_none() {
+                return Ok(());
+            }
         }
     }
 
-    fn find(&mut self, key: &[u8]) -> Option<&mut ChangedKey> {
-        let position = self.keys.binary_search_by(|changed| changed.key().cmp(key)).ok()?;
-        Some(&mut self.keys[position])
+    pub fn find(&mut self, key: &[u8]) -> Option<&mut ChangedKey> {
+        self.position(key).map(|position| &mut self.keys[position])
     }
 
-    /// Returns ranges that contain all changed keys.
-    fn key_ranges(&self) -> Vec<Range> {
-        match (self.keys.first(), self.keys.last()) {
-            (Some(first), Some(last)) if self.keys.len() > SINGLE_READS_MAX.get() => {
-                // The end is exclusive. Appending a zero byte gives the first key after `last`.
-                vec![Range::Between { start: first.key().to_vec(), end: Some([last.key(), &[0]].concat()) }]
-            }
-            _ => self.keys.iter().map(|changed| Range::Key(changed.key().to_vec())).collect(),
+    fn position(&self, key: &[u8]) -> Option<usize> {
+        self.keys.binary_search_by(|changed| changed.key().cmp(key)).ok()
+    }
+}
+
+/// Returns ranges that contain these keys, which are in key order.
+fn covering(keys: &[&ChangedKey]) -> Vec<Range> {
+    match keys {
+        [first, .., last] if keys.len() > SINGLE_READS_MAX.get() => {
+            // The end is exclusive. Appending a zero byte gives the first key after `last`.
+            vec![Range::Between { start: first.key().to_vec(), end: Some([last.key(), &[0]].concat()) }]
+        }
+        _ => keys.iter().map(|changed| Range::Key(changed.key().to_vec())).collect(),
+    }
+}
+
+/// Returns the changes of one revision in the cluster's history, in key order.
+async fn read_changes(client: &Client, range: &Range, number: u64) -> Result<Vec<ChangedKey>, Error> {
+    let mut keys = Vec::new();
+    let progress = read_progress();
+    let mut cursor = None;
+    loop {
+        let page = client.changes_at(range, number, PAGE_CHANGES.get(), cursor.as_deref()).await?;
+        progress.inc(page.changes.len() as u64);
+        for Change { key, after, prev, .. } in page.changes {
+            // The history does not report the create revision.
+            let entry = |KeyVersion { value, mod_revision, version, lease }| {
+                Box::new(ListEntry { key: key.clone(), value, create_revision: 0, mod_revision, version, lease })
+            };
+            keys.push(ChangedKey { before: prev.map(entry), after: after.map(entry), ..ChangedKey::default() });
+        }
+        cursor = page.cursor;
+        if cursor.is_none() {
+            keys.sort_unstable_by(|one, other| one.key().cmp(other.key()));
+            return Ok(keys);
         }
     }
 }
@@ -218,20 +229,6 @@ async fn compare_states(access: &BackupAccess, url: &OsStr, range: &Range, numbe
     Ok(keys)
 }
 
-/// Visits the changes after the revision `since`.
-async fn visit_history(client: &Client, range: &Range, since: u64, mut visit: impl FnMut(Change)) -> Result<(), Error> {
-    let since = since.to_string();
-    let mut cursor = None;
-    loop {
-        let page = client.history(range, Some(&since), PAGE_CHANGES.get(), cursor.as_deref()).await?;
-        page.changes.into_iter().for_each(&mut visit);
-        cursor = page.cursor;
-        if cursor.is_none() {
-            return Ok(());
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -241,11 +238,8 @@ mod tests {
     fn only_many_keys_are_read_as_one_range() {
         let few = SINGLE_READS_MAX.normal;
         for (count, ranges) in [(few, few), (few + 1, 1)] {
-            let keys =
-                (0..count).map(|_| ChangedKey { before: Some(Box::default()), ..ChangedKey::default() }).collect();
-            let range = Range::Prefix(Vec::new());
-            let revision = Revision { number: 2, range, keys, is_from_history: true, has_gap: false, read_until: 2 };
-            assert_eq!(revision.key_ranges().len(), ranges);
+            let changed = ChangedKey { before: Some(Box::default()), ..ChangedKey::default() };
+            assert_eq!(covering(&vec![&changed; count]).len(), ranges);
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use raftkv_store::undo::TXN_KEYS_MAX;
 use serde_json::Value;
 use tempfile::NamedTempFile;
 
@@ -10,7 +11,6 @@ use crate::commands::export::Export;
 use crate::commands::get::Get;
 use crate::commands::import::Import;
 use crate::commands::revert::Revert;
-use crate::reconcile::TXN_KEYS_MAX;
 
 const NAMES: [&str; 7] = ["a/", "a/1", "a/2", "a/3", "b/1", "b/2", "c"];
 

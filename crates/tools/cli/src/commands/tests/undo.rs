@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use raftkv::Config;
+use raftkv_store::undo::TXN_KEYS_MAX;
 use raftkv_test_support::harness::wait_for;
 use serde_json::json;
 use tempfile::TempDir;
@@ -14,7 +15,6 @@ use tempfile::TempDir;
 use super::{Keys, Member, delete, put};
 use crate::commands::export::Export;
 use crate::commands::undo::Undo;
-use crate::reconcile::TXN_KEYS_MAX;
 
 const NAMES: [&str; 8] = ["a/", "a/*", "a/1", "a/2", "b", "c", "d", "e"];
 
@@ -67,6 +67,10 @@ fn undo_of_random_revision_matches_model() {
         let is_blocked =
             |key: &&str| later.contains(key) || has_lost_ttl(key) || differs(key) && has_lease(key) && flag.is_empty();
         let leased = selected.extract_if(.., |key| flag == "--exclude-leased" && has_lease(key)).count();
+        // A later write that restores a key looks like an earlier undo, which other tests cover.
+        if later.iter().any(|key| selected.contains(key) && expected.get(*key) == before.get(*key)) {
+            return;
+        }
         let blocked = Vec::from_iter(selected.extract_if(.., is_blocked));
 
         let undo = format!("{revision} --yes {flag}");
@@ -83,7 +87,7 @@ fn undo_of_random_revision_matches_model() {
         expected.retain(|key, _| !selected.contains(&key[..]));
         expected.extend(before.into_iter().filter(|(key, _)| selected.contains(&key[..])));
         assert_eq!(member.keys(), expected);
-        member.run::<Undo>(&format!("{undo} --resume")).expect(0, "0 created, 0 updated, 0 deleted");
+        member.run::<Undo>(&undo).expect(0, "0 created, 0 updated, 0 deleted");
     });
 }
 
@@ -92,20 +96,19 @@ fn resume_accepts_only_what_an_interruption_leaves() {
     let member = Member::start();
     member.for_seeds(8, |_| {
         let undo = format!("{} --yes", member.write(NAMES.map(|name| put(name, "v"))));
-        let resume = format!("{undo} --resume");
         member.write(NAMES[..3].iter().map(|name| delete(name)));
         if NAMES.len() <= TXN_KEYS_MAX.get() {
-            assert_eq!(member.run::<Undo>(&resume).expect(1, "changed again since").skipped(), NAMES[..3]);
+            assert_eq!(member.run::<Undo>(&undo).expect(1, "changed again since").skipped(), NAMES[..3]);
             return;
         }
-        assert_eq!(member.run::<Undo>(&undo).expect(1, "add --resume").skipped(), NAMES[..3]);
-        for operation in [put("a/1", "again"), delete("a/1"), put("a/2", "other"), delete("d")] {
+        member.run::<Undo>(&format!("{undo} --dry-run")).expect(0, "5 deleted");
+        for operation in [put("a/1", "again"), put("a/2", "other"), delete("d")] {
             member.write([operation]);
         }
         let conflicts = ["a/1", "a/2", "d"];
-        assert_eq!(member.run::<Undo>(&resume).expect(1, "3 keys").skipped(), conflicts);
-        member.run::<Undo>(&(resume + &exclude(&conflicts))).expect(0, "3 deleted");
-        assert!(member.keys().keys().eq(["a/2"]));
+        assert_eq!(member.run::<Undo>(&undo).expect(1, "3 keys").skipped(), conflicts);
+        member.run::<Undo>(&(undo + &exclude(&conflicts))).expect(0, "3 deleted");
+        assert!(member.keys().keys().eq(["a/1", "a/2"]));
     });
 }
 
@@ -113,7 +116,7 @@ fn resume_accepts_only_what_an_interruption_leaves() {
 fn resume_does_not_take_a_client_for_an_undo() {
     let member = Member::start();
     member.for_seeds(8, |_| {
-        let resume = format!("{} --yes --resume", member.write(NAMES.map(|name| put(name, "v"))));
+        let resume = format!("{} --yes", member.write(NAMES.map(|name| put(name, "v"))));
         member.write(NAMES[..2].iter().map(|name| delete(name)));
         assert_eq!(member.run::<Undo>(&resume).expect(1, "changed again since").skipped(), NAMES[..2]);
     });

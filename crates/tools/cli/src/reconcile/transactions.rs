@@ -1,0 +1,202 @@
+//! Checks and sends the transactions of `revert`, `import` and `undo`.
+
+use bytesize::ByteSize;
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use raftkv_base::counted;
+use raftkv_client::{Client, Compare, Error, Op, OpPut, OpResult, Range, Txn};
+use raftkv_store::undo::{Counts, Difference, TXN_KEYS_MAX, TxnSize, batches};
+
+use crate::error::{CommandError, Result, warn};
+
+/// The search for forbidden keys ends at this many, because each takes a few requests.
+const FORBIDDEN_KEYS_MAX: usize = 128;
+
+/// What the cluster accepts.
+pub struct Limits {
+    pub value_bytes_max: usize,
+    /// The most keys in one transaction.
+    pub keys_max: usize,
+    /// How much the history can grow before it drops the revision that the command reads.
+    pub history_room_bytes: u64,
+}
+
+impl Limits {
+    /// Reads the limits from a history page. `revision` is the oldest one that the command needs.
+    pub async fn read(client: &Client, range: &Range, revision: u64) -> Result<Self, Error> {
+        let since = revision.saturating_sub(1).to_string();
+        let page = match client.history(range, Some(&since), 1, None).await {
+            // The revision is the oldest one, or it was compacted after this process read it.
+            Err(Error::Compacted(_)) => client.history(range, None, 1, None).await?,
+            page => page?,
+        };
+        Ok(Limits {
+            value_bytes_max: page.value_bytes_max,
+            keys_max: page.txn_ops_max.min(TXN_KEYS_MAX.get()),
+            history_room_bytes: if page.oldest.revision > revision { 0 } else { page.room_bytes },
+        })
+    }
+
+    /// Divides writes into transactions.
+    pub fn batches<'w, 's>(&self, writes: &'w [Difference<'s>]) -> Vec<&'w [Difference<'s>]> {
+        batches(writes, self.keys_max, TxnSize::with)
+    }
+}
+
+/// Tells the user if a change takes several transactions.
+pub fn warn_unless_atomic(transactions: usize) {
+    if transactions > 1 {
+        warn(format_args!(
+            "this change is not atomic: it takes {transactions} transactions, and clients see each of them. If the \
+             command is interrupted, run it again"
+        ));
+    }
+}
+
+/// Fails if the store would reach its quota before the last transaction.
+pub async fn check_quota(client: &Client, counts: Counts) -> Result<()> {
+    let room_bytes = client.status().await?.quota_room_bytes;
+    if counts.quota_bytes() > room_bytes {
+        return Err(CommandError::Failed(format!(
+            "nothing was written; the keys need {}, but the store has room for {}. Delete other keys, or raise \
+             the quota",
+            ByteSize(counts.quota_bytes()),
+            ByteSize(room_bytes)
+        )));
+    }
+    Ok(())
+}
+
+/// Returns the first writes that the user may not make, in key order. This changes no key. `lease`
+/// returns the lease to which a write attaches its key.
+///
+/// The writes go into the `else` branch of a transaction without conditions. That branch never
+/// runs, but the server still checks its permissions.
+pub async fn find_forbidden<'s>(
+    client: &Client,
+    limits: &Limits,
+    writes: &[Difference<'s>],
+    lease: impl Fn(&Difference<'s>) -> Option<u64>,
+) -> Result<Vec<Difference<'s>>, Error> {
+    let mut forbidden = Vec::new();
+    if !client.is_auth_enabled().await? {
+        return Ok(forbidden);
+    }
+    // No value is sent, and a deletion needs the same permission as a put.
+    let probe = |write: &Difference<'s>| match lease(write) {
+        Some(lease) => Op::Put(OpPut::new(write.key(), "").lease(lease)),
+        None => Op::delete(write.key()),
+    };
+    let mut unchecked = batches(writes, limits.keys_max, |size, write| size.with_bytes(write.key().len(), 0));
+    unchecked.reverse();
+    while forbidden.len() < FORBIDDEN_KEYS_MAX
+        && let Some(batch) = unchecked.pop()
+    {
+        match client.txn(&Txn { or_else: batch.iter().map(probe).collect(), ..Txn::new() }).await {
+            Ok(_) => {}
+            Err(Error::Forbidden(_)) if batch.len() > 1 => unchecked.extend(halves(batch).rev()),
+            Err(Error::Forbidden(_)) => forbidden.extend_from_slice(batch),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(forbidden)
+}
+
+fn halves<T>(items: &[T]) -> impl DoubleEndedIterator<Item = &[T]> {
+    items.chunks(items.len().div_ceil(2))
+}
+
+/// Returns the operation that removes a difference. A put attaches its key to `lease`. Without one,
+/// a key with a lease in the source keeps its current lease, and any other key loses it.
+pub fn operation(write: &Difference<'_>, lease: Option<u64>) -> Op {
+    let Some(wanted) = write.wanted else { return Op::delete(write.key()) };
+    let keep_ttl = lease.is_none() && wanted.lease != 0;
+    Op::Put(OpPut { lease, keep_ttl, ..OpPut::new(write.key(), &wanted.value) })
+}
+
+/// Sends transactions whose writes are conditional on their keys being unchanged.
+pub struct Writer<'a> {
+    client: &'a Client,
+    operation: &'a dyn Fn(&Difference<'_>) -> Op,
+    /// Whether a key gets an operation. Any other key only has to be unchanged.
+    is_write: fn(&Difference<'_>) -> bool,
+    progress: ProgressBar,
+    /// The writes so far.
+    pub counts: Counts,
+    /// The cluster's revision after the last transaction.
+    pub revision: u64,
+    /// Whether no other client has written since the start.
+    pub is_undisturbed: bool,
+}
+
+impl<'a> Writer<'a> {
+    /// Starts to write this many keys. The cluster is at `revision`.
+    pub fn new(client: &'a Client, keys: usize, revision: u64, operation: &'a dyn Fn(&Difference<'_>) -> Op) -> Self {
+        let style =
+            ProgressStyle::with_template("writing {bar:40} {pos} of {len} keys").expect("the template is valid");
+        let progress = ProgressBar::new(keys as u64).with_style(style).with_finish(ProgressFinish::AndClear);
+        progress.tick();
+        let counts = Counts::default();
+        Writer { client, operation, is_write: |_| true, progress, counts, revision, is_undisturbed: true }
+    }
+
+    /// Writes only the keys for which `is_write` holds. The others keep their conditions.
+    pub fn only_if(self, is_write: fn(&Difference<'_>) -> bool) -> Self {
+        Writer { is_write, ..self }
+    }
+
+    /// Writes a batch. Returns `false` if one of its keys has changed, so that none was written.
+    pub async fn write_all(&mut self, batch: &[Difference<'_>]) -> Result<bool> {
+        let txn = self.conditional(batch);
+        let response = self.client.txn(&txn).await.map_err(|error| interrupted(self.counts, error))?;
+        let revision = response.revision.unwrap_or(self.revision);
+        self.is_undisturbed &= response.succeeded && revision == self.revision + 1;
+        self.revision = revision;
+        if response.succeeded {
+            self.count(batch);
+        }
+        Ok(response.succeeded)
+    }
+
+    /// Writes the unchanged keys of a batch, and returns the others.
+    pub async fn write_unchanged<'s>(&mut self, batch: &[Difference<'s>]) -> Result<Vec<Difference<'s>>> {
+        let mut changed = Vec::new();
+        if self.write_all(batch).await? {
+            return Ok(changed);
+        }
+        // Give each key its own nested transaction. That form is larger, so it takes two requests.
+        for half in halves(batch) {
+            let then = half.chunks(1).map(|write| Op::Txn(self.conditional(write))).collect();
+            let response = self.client.txn(&Txn { then, ..Txn::new() }).await;
+            let response = response.map_err(|error| interrupted(self.counts, error))?;
+            self.revision = response.revision.unwrap_or(self.revision);
+            for (write, result) in half.chunks(1).zip(response.results) {
+                if matches!(result, OpResult::Txn(nested) if nested.succeeded) {
+                    self.count(write);
+                } else {
+                    changed.extend_from_slice(write);
+                }
+            }
+        }
+        Ok(changed)
+    }
+
+    fn conditional(&self, writes: &[Difference<'_>]) -> Txn {
+        let when = writes.iter().map(|write| Compare::mod_revision(write.key(), write.found_revision())).collect();
+        let then = writes.iter().filter(|write| (self.is_write)(write)).map(self.operation).collect();
+        Txn { when, then, or_else: Vec::new() }
+    }
+
+    fn count(&mut self, written: &[Difference<'_>]) {
+        written.iter().filter(|write| (self.is_write)(write)).for_each(|write| self.counts.add(write));
+        self.progress.inc(written.len() as u64);
+    }
+}
+
+/// Converts an error that occurred after these writes. If any key was written, the result says how
+/// many.
+pub fn interrupted(counts: Counts, error: Error) -> CommandError {
+    match counts.total() {
+        0 => error.into(),
+        keys => CommandError::Partial { done: format!("the command wrote {}", counted(keys, "key")), error },
+    }
+}
