@@ -59,7 +59,7 @@ const ROUTES: &[ApiRoute] = &[
     route("verify", Some("POST"), Operation::Status, |request, _| Box::pin(members::verify(request))),
     route("auth", None, Operation::Auth, |request, _| Box::pin(auth::status(request))),
     route("auth/tokens", None, Operation::Auth, |request, _| Box::pin(auth::tokens(request))),
-    route("auth/whoami", Some("GET"), Operation::Auth, |request, _| Box::pin(whoami::get(request))),
+    route("auth/whoami", Some("GET"), Operation::Status, |request, _| Box::pin(whoami::get(request))),
     route("users", None, Operation::Auth, |request, _| Box::pin(users::all(request))),
     route("users/", None, Operation::Auth, |request, rest| Box::pin(users::respond(request, rest))),
     route("roles", None, Operation::Auth, |request, _| Box::pin(roles::all(request))),
