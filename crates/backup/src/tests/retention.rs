@@ -54,6 +54,17 @@ async fn lost_backup_keeps_its_predecessor() {
 }
 
 #[tokio::test]
+async fn receipt_without_its_backup_is_skipped() {
+    let (files, mut receipts) = filled();
+    let names = Vec::from_iter(receipts.iter().map(|receipt| receipt.name().unwrap()));
+    files.remove(names[2]);
+    let listing = files.listing().await;
+    let retention = Retention::new(&listing, [TimelineId::default()].into());
+    assert_eq!(retention.expire(&mut receipts, &POLICY, Time(999 * MINUTE), 999 * MINUTE), Some(names[1]));
+    assert_eq!(Vec::from_iter(receipts.iter().filter_map(BackupReceipt::name)), names[1..]);
+}
+
+#[tokio::test]
 async fn leftovers_expire_and_other_timelines_stay() {
     let (mut files, _) = filled();
     files.write(files.backup(1), "");
