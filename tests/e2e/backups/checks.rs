@@ -250,16 +250,3 @@ fn backups_leave_inodes_for_the_log() {
     }
     wait_status(node, "log_lacks_space", |lacks| lacks == true);
 }
-
-#[test]
-fn plaintext_in_an_encrypted_target_gets_a_warning() {
-    let mut cluster = Cluster::start(1);
-    schedule(&mut cluster, &[RECIPIENTS]);
-    let shell = Shell::new(&cluster);
-    let encrypted = format!("backups {}", RECIPIENTS.replace("backup-", ""));
-    for (arguments, must_warn) in [("backups", true), ("backups/monday", true), (&encrypted, false), ("other/", false)]
-    {
-        let (code, _, warnings) = shell.run(&format!("backup {arguments}"));
-        assert_eq!((code, warnings.contains("plaintext")), (Some(0), must_warn), "{arguments}: {warnings}");
-    }
-}

@@ -8,8 +8,10 @@ mod disaster_recovery;
 mod flat_targets;
 mod large_deletions;
 mod lost_files;
+mod manual;
 mod s3;
 mod s3_certificates;
+mod s3_faults;
 mod timer;
 mod voters;
 

@@ -173,7 +173,7 @@ fn forward(mut from: &TcpStream, mut to: &TcpStream, faults: &Faults, is_respons
             has_checksum && !is_response
         } else {
             // Amazon's S3 has this rule for a bucket with Object Lock.
-            find(b"PUT /") == Some(0) && !has_checksum && find(b"x-amz-copy-source").is_none()
+            find(b"PUT /") == Some(0) && !has_checksum
         };
         if is_rejected {
             return from.write_all(b"HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\n\r\n").map(|()| 0);

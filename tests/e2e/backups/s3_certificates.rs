@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::{fs, thread};
 
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair, date_time_ymd};
+use rustls::crypto::CryptoProvider;
+use rustls::crypto::ring::kx_group::SECP384R1;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use tempfile::NamedTempFile;
 
@@ -13,11 +15,15 @@ use crate::harness::raftkv;
 
 /// Starts a server with an empty bucket. Returns its URL, and its certificate as PEM.
 fn start(change: fn(&mut CertificateParams)) -> (String, String) {
+    start_with(raftkv_tls::provider(), change)
+}
+
+fn start_with(provider: Arc<CryptoProvider>, change: fn(&mut CertificateParams)) -> (String, String) {
     let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
     change(&mut params);
     let key = KeyPair::generate().unwrap();
     let certificate = params.self_signed(&key).unwrap();
-    let config = ServerConfig::builder_with_provider(raftkv_tls::provider()).with_safe_default_protocol_versions();
+    let config = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let config = config.unwrap().with_no_client_auth().with_single_cert(vec![certificate.der().clone()], key.into());
     let config = Arc::new(config.unwrap());
 
@@ -66,4 +72,11 @@ fn self_signed_certificate_works_or_gets_advice() {
     check(start(|params| params.subject_alt_names.clear()), "subjectAltName=DNS:HOST");
     check(start(|params| *params = CertificateParams::new(["nas".to_owned()]).unwrap()), "a host name that");
     check(start(|params| params.not_after = date_time_ymd(2020, 1, 1)), "renew");
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "macOS verifies certificates with its keychain")]
+fn server_that_requires_p384_works() {
+    let provider = CryptoProvider { kx_groups: vec![SECP384R1], ..(*raftkv_tls::provider()).clone() };
+    check(start_with(provider.into(), |params| params.is_ca = IsCa::ExplicitNoCa), "has no backups");
 }

@@ -128,7 +128,7 @@ impl Error {
         if let Error::File { operation: "read", source, .. } = self {
             return matches!(Errno::from_io_error(source), Some(Errno::ACCESS | Errno::IO));
         }
-        matches!(self, Error::S3 { source: S3Error::Rejected { code }, .. } if CODES.contains(&code.as_str()))
+        matches!(self, Error::S3 { source: S3Error::Rejected { code, .. }, .. } if CODES.contains(&code.as_str()))
     }
 
     pub(super) fn file(operation: &'static str, path: &Path, source: io::Error) -> Self {

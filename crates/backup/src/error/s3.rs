@@ -1,15 +1,31 @@
 //! Why a request to S3 failed, and what to do about it.
 
-const TRANSIENT_STATUSES: [&str; 6] = ["408", "429", "500", "502", "503", "504"];
+use std::error::Error;
+use std::iter;
 
-/// S3 also sends these codes with the status 200 or 400.
-const TRANSIENT_CODES: [&str; 4] = ["InternalError", "SlowDown", "RequestTimeout", "IncompleteBody"];
+use hyper::StatusCode;
+use object_store::client::HttpError;
+
+/// The codes that ask for a retry, whatever the status of the response.
+const TRANSIENT_CODES: [&str; 8] = [
+    "ConditionalRequestConflict",
+    "IncompleteBody",
+    "InternalError",
+    "OperationAborted",
+    "RequestTimeout",
+    "ServiceUnavailable",
+    "SlowDown",
+    "Throttling",
+];
+
+/// Without other credentials, the library requests this path from EC2's metadata service.
+pub const METADATA_TOKEN_PATH: &str = "/latest/api/token";
 
 /// Why a request to S3 failed.
 ///
 /// The error never quotes a response body, because S3 repeats the access key ID and the session
 /// token there.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum S3Error {
     #[error("{0} has a space, a line break or another invalid character; remove it")]
     InvalidVariable(&'static str),
@@ -24,27 +40,53 @@ pub enum S3Error {
     NoCredentials,
     #[error("{}{cause}; {}", prefix(host), certificate_advice(cause))]
     Certificate { host: Option<String>, cause: String },
-    #[error("{}{cause}; check the S3 server, AWS_ENDPOINT_URL and AWS_REGION", prefix(host))]
-    Unreachable { host: Option<String>, cause: String },
+    #[error("{}{cause}; {}", prefix(host), connection_advice(proxy))]
+    Unreachable { host: Option<String>, proxy: Option<String>, cause: String },
     /// Like [`S3Error::Rejected`], but the same request may succeed later.
     #[error("the server responded with {code:.64}; it is overloaded or failing")]
     Unavailable { code: String },
     /// `code` is S3's error code, or else the HTTP status.
     #[error("the server responded with {code:.64}; {}", advice(code).unwrap_or("check the S3 server and AWS_ENDPOINT_URL"))]
-    Rejected { code: String },
-    /// The response has neither an error code nor a failed status.
-    #[error("{}the server responded with an error; check its log", prefix(host))]
-    RejectedWithoutCode { host: Option<String> },
+    Rejected { status: StatusCode, code: String },
+    #[error(
+        "the server returned only a part of the listing; it must support ListObjectsV2, so upgrade it, or copy the \
+         backups to a directory"
+    )]
+    TruncatedListing,
 }
 
 impl S3Error {
+    /// Classifies a failed response by its status and by the error code in its body.
+    pub(crate) fn of_response(status: StatusCode, code: Option<&str>) -> Self {
+        let code = code.map_or_else(|| status.to_string(), str::to_owned);
+        let is_transient = match status.as_u16() {
+            // S3 sends this status before it completes an upload, so only the code shows a failure.
+            200 => advice(&code).is_none(),
+            // Not Implemented and Insufficient Storage.
+            501 | 507 => false,
+            408 | 429 | 500.. => true,
+            _ => TRANSIENT_CODES.contains(&code.as_str()),
+        };
+        if is_transient { S3Error::Unavailable { code } } else { S3Error::Rejected { status, code } }
+    }
+
+    /// Classifies a request that got no complete response.
+    pub(crate) fn of_connection(host: Option<String>, proxy: Option<String>, cause: String) -> Self {
+        if cause.contains("certificate") {
+            return S3Error::Certificate { host, cause };
+        }
+        S3Error::Unreachable { host, proxy, cause }
+    }
+
     /// Returns advice to append if the checksum headers may have caused the failure.
     ///
-    /// Servers have no common error code for that cause, so every rejected write gets this advice,
-    /// unless its code has advice of its own.
+    /// Servers have no common error code for that cause, so every write that is rejected as
+    /// malformed or unsupported gets this advice, unless its code has advice of its own.
     pub(super) fn checksum_advice(&self, operation: &str) -> &'static str {
         match self {
-            S3Error::Rejected { code } if operation == "write" && advice(code).is_none() => {
+            S3Error::Rejected { status: StatusCode::BAD_REQUEST | StatusCode::NOT_IMPLEMENTED, code }
+                if operation == "write" && advice(code).is_none() =>
+            {
                 ". Set AWS_REQUEST_CHECKSUM_CALCULATION=when_required if the server does not support checksum \
                  headers, or unset it if the bucket has Object Lock"
             }
@@ -54,52 +96,39 @@ impl S3Error {
 }
 
 impl From<object_store::Error> for S3Error {
-    /// Classifies an error of `object_store` by its text.
-    ///
-    /// The library keeps the types with the URL, the status and the body of a response private, so
-    /// the text is the only source. No other code parses it.
+    /// Recovers the error that the HTTP client has passed through `object_store`.
     fn from(error: object_store::Error) -> Self {
-        let text = error.to_string();
-        // Without keys, the library ends up asking EC2's metadata service.
-        if text.contains("/latest/api/token") {
+        if let Some(classified) = causes(&error).find_map(|cause| cause.downcast_ref::<S3Error>()) {
+            return classified.clone();
+        }
+        if error.to_string().contains(METADATA_TOKEN_PATH) {
             return S3Error::NoCredentials;
         }
-
-        let status = between(&text, "status code: ", ":");
-        if let Some(code) = between(&text, "<Code>", "</Code>").or(status) {
-            let is_transient = TRANSIENT_CODES.contains(&code)
-                || status.is_some_and(|status| TRANSIENT_STATUSES.iter().any(|number| status.starts_with(number)));
-            let code = code.to_owned();
-            return if is_transient { S3Error::Unavailable { code } } else { S3Error::Rejected { code } };
-        }
-
-        let host = between(&text, "://", "/").map(str::to_owned);
         let cause = root_cause(&error).to_string();
-        if cause.starts_with("Server returned") {
-            return S3Error::RejectedWithoutCode { host };
-        }
-        if cause.contains("certificate") {
-            return S3Error::Certificate { host, cause };
-        }
-        // An error that occurs while reading a response body has no URL, and so no host.
-        if host.is_some() || text.contains("HTTP error") {
-            return S3Error::Unreachable { host, cause };
+        // A download has failed after its response began, or the client has no CA certificates.
+        if causes(&error).any(|cause| cause.is::<HttpError>()) || cause.contains("certificate") {
+            return S3Error::of_connection(None, None, cause);
         }
         S3Error::InvalidSettings(cause)
     }
 }
 
-fn root_cause(mut error: &dyn std::error::Error) -> &dyn std::error::Error {
-    while let Some(source) = error.source() {
-        error = source;
-    }
-    error
+fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
+    iter::successors(Some(error), |&error| error.source())
 }
 
-fn between<'a>(text: &'a str, start: &str, end: &str) -> Option<&'a str> {
-    let (_, rest) = text.split_once(start)?;
-    let (found, _) = rest.split_once(end)?;
-    Some(found)
+pub fn root_cause<'a>(error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
+    causes(error).last().unwrap_or(error)
+}
+
+fn connection_advice(proxy: &Option<String>) -> String {
+    match proxy {
+        Some(proxy) => format!(
+            "the request goes through the proxy {proxy}, so check that proxy and HTTPS_PROXY or HTTP_PROXY, or add \
+             the server to NO_PROXY"
+        ),
+        None => "check the S3 server, AWS_ENDPOINT_URL and AWS_REGION".to_owned(),
+    }
 }
 
 fn prefix(host: &Option<String>) -> String {
@@ -133,29 +162,9 @@ fn advice(code: &str) -> Option<&'static str> {
         "AccessDenied" | "403 Forbidden" => {
             "check that the credentials allow listing, reading, writing and deleting objects"
         }
-        "AuthorizationHeaderMalformed" | "PermanentRedirect" => "check AWS_REGION",
+        "AuthorizationHeaderMalformed" | "PermanentRedirect" | "301 Moved Permanently" => "check AWS_REGION",
+        "QuotaExceeded" | "XMinioStorageFull" | "507 Insufficient Storage" => "free some space, or raise the quota",
         "RequestTimeTooSkewed" => "correct this machine's clock",
         _ => return None,
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn convert(text: &str) -> S3Error {
-        object_store::Error::Generic { store: "S3", source: text.into() }.into()
-    }
-
-    #[test]
-    fn response_body_is_never_quoted() {
-        for text in [
-            "Server returned non-2xx status code: 403 Forbidden: <Code>InvalidToken</Code><Token>hunter2</Token>",
-            "Server returned non-2xx status code: 502 Bad Gateway: x-amz-security-token: hunter2",
-            "Server returned error response: hunter2",
-        ] {
-            let explained = convert(text).to_string();
-            assert!(explained.contains("responded with") && !explained.contains("hunter2"), "{explained}");
-        }
-    }
 }

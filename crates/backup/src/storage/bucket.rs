@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, TryFutureExt, TryStreamExt, stream};
+use hyper::StatusCode;
 use object_store::aws::AmazonS3;
 use object_store::list::{PaginatedListOptions, PaginatedListResult, PaginatedListStore};
 use object_store::multipart::MultipartStore;
@@ -15,6 +16,7 @@ use object_store::path::{Path as Key, PathPart};
 use object_store::{GetOptions, MultipartId, ObjectMeta, ObjectStore, ObjectStoreExt, PutPayload};
 use raftkv_base::blocking;
 use tokio::runtime::Handle;
+use tokio_util::task::TaskTracker;
 use tracing::warn;
 
 use super::connect;
@@ -36,6 +38,7 @@ pub struct Bucket {
     client: AmazonS3,
     prefix: S3Url,
     retrier: Retrier,
+    aborts: TaskTracker,
 }
 
 impl Bucket {
@@ -43,7 +46,7 @@ impl Bucket {
         let bucket = prefix.bucket.clone();
         let client = blocking::run(move || connect::client(&bucket)).await;
         let client = client.map_err(|source| Error::S3 { operation: "use", url: prefix.to_string(), source })?;
-        Ok(Bucket { client, prefix: prefix.clone(), retrier: Retrier::new(retries) })
+        Ok(Bucket { client, prefix: prefix.clone(), retrier: Retrier::new(retries), aborts: TaskTracker::new() })
     }
 
     /// Opens a URL from the command line. If it names an object, also returns the object's name.
@@ -110,7 +113,7 @@ impl Bucket {
         match self.read(name).await {
             // Check the error code and not the status 404. A missing bucket has that status too,
             // and so may a proxy that has lost its route.
-            Err(Error::S3 { source: S3Error::Rejected { code }, .. }) if code == "NoSuchKey" => Ok(None),
+            Err(Error::S3 { source: S3Error::Rejected { code, .. }, .. }) if code == "NoSuchKey" => Ok(None),
             other => other.map(Some),
         }
     }
@@ -197,7 +200,7 @@ impl Bucket {
         let key = self.key(name);
         let id = self.request("write", name, || self.client.create_multipart(&key)).await?;
         let abort = self.clone().abort_upload(name.to_owned(), id.clone());
-        Ok(Upload { id, abort: Some(Box::pin(abort)) })
+        Ok(Upload { id, abort: Some(Box::pin(self.aborts.track_future(abort))) })
     }
 
     /// Sends `part` and all later parts, and completes the upload.
@@ -231,11 +234,10 @@ impl Bucket {
         }
     }
 
-    /// Replaces the object `to` with `from`. Amazon's S3 can copy objects of up to 5 GiB.
-    pub async fn rename(&self, from: &str, to: &str) -> Result<(), Error> {
-        let [source, destination] = [from, to].map(|name| self.key(name));
-        self.request("rename", from, || self.client.copy(&source, &destination)).await?;
-        self.delete(from).await
+    /// Waits until the uploads whose futures were dropped are aborted.
+    pub async fn wait_for_aborts(&self) {
+        self.aborts.close();
+        self.aborts.wait().await;
     }
 
     /// Deletes an object if it exists.
@@ -245,9 +247,14 @@ impl Bucket {
     }
 
     /// Sends a request about the object `name`, and repeats it after a transient error.
-    async fn request<T, F>(&self, operation: &'static str, name: &str, send: impl Fn() -> F) -> Result<T, Error>
+    async fn request<T, E: Into<S3Error>, F>(
+        &self,
+        operation: &'static str,
+        name: &str,
+        send: impl Fn() -> F,
+    ) -> Result<T, Error>
     where
-        F: Future<Output = object_store::Result<T>>,
+        F: Future<Output = Result<T, E>>,
     {
         self.retrier.run(|| send().map_err(|error| self.error(operation, name, error))).await
     }
@@ -267,7 +274,7 @@ impl Bucket {
         if self.prefix.key.is_root() { String::new() } else { format!("{}/", self.prefix.key) }
     }
 
-    fn error(&self, operation: &'static str, name: &str, error: object_store::Error) -> Error {
+    fn error(&self, operation: &'static str, name: &str, error: impl Into<S3Error>) -> Error {
         Error::S3 { operation, url: self.url(name), source: error.into() }
     }
 }
@@ -324,9 +331,9 @@ impl<C: BackupParts> EqualParts<C> {
     }
 }
 
-async fn if_exists<T>(request: impl Future<Output = object_store::Result<T>>) -> object_store::Result<Option<T>> {
-    match request.await {
-        Err(object_store::Error::NotFound { .. }) => Ok(None),
+async fn if_exists<T>(request: impl Future<Output = object_store::Result<T>>) -> Result<Option<T>, S3Error> {
+    match request.await.map_err(S3Error::from) {
+        Err(S3Error::Rejected { status: StatusCode::NOT_FOUND, .. }) => Ok(None),
         other => other.map(Some),
     }
 }

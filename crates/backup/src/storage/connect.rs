@@ -1,23 +1,27 @@
 //! Builds an S3 client from the `AWS_*` variables.
 
 use std::env;
+use std::sync::Arc;
 use std::time::Duration;
 
+use hyper_util::client::proxy::matcher::Matcher;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Setting, Checksum};
+use object_store::client::ReqwestConnector;
 use object_store::{ClientConfigKey, RetryConfig};
+use rustls::crypto::ring::kx_group::SECP384R1;
 
 use super::http_client::{self, CONNECT_TIMEOUT};
+use super::responses::CheckedConnector;
 use crate::error::s3::S3Error;
 
-/// Limits for retrying a request for credentials. They are low, so that the request fails quickly
-/// on a machine without an IAM role.
+/// Limits for retrying the first request to EC2's metadata service. They are low, so that the
+/// request fails quickly on a machine without an IAM role.
 const RETRIES_MAX: usize = 2;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns a client without contacting the server. This blocks while it reads the CA certificates.
 pub fn client(bucket: &str) -> Result<AmazonS3, S3Error> {
-    // Installs rustls' crypto provider. An error only means that it is installed already.
-    (*raftkv_tls::provider()).clone().install_default().ok();
+    install_crypto_provider();
     let builder = AmazonS3Builder::from_env();
     check_settings(&builder)?;
     let get = |setting| builder.get_config_value(&setting);
@@ -42,13 +46,34 @@ pub fn client(bucket: &str) -> Result<AmazonS3, S3Error> {
         builder = builder.with_checksum_algorithm(Checksum::SHA256);
     }
 
-    // The library fetches the credentials in its own way. Only the requests to the bucket get our
-    // timeouts and retries.
-    let credentials = builder.clone().build()?.credentials().clone();
-    let http =
-        http_client::S3HttpClient::new(!is_plain).map_err(|error| S3Error::InvalidSettings(error.to_string()))?;
+    // The library fetches the credentials with its own client. Only the requests to the bucket get
+    // our timeouts.
+    let proxies = Arc::new(Matcher::from_system());
+    let http = CheckedConnector { connector: ReqwestConnector::default(), proxies: Arc::clone(&proxies) };
+    let credentials = builder.clone().with_http_connector(http).build()?.credentials().clone();
+
+    let uses_proxies = !excludes_all_proxies();
+    let connector = http_client::S3HttpClient::new(!is_plain, uses_proxies)
+        .map_err(|error| S3Error::InvalidSettings(error.to_string()))?;
+    let proxies = if uses_proxies { proxies } else { Arc::new(Matcher::builder().build()) };
+    let http = CheckedConnector { connector, proxies };
     let no_retries = RetryConfig { max_retries: 0, ..RetryConfig::default() };
     Ok(builder.with_credentials(credentials).with_http_connector(http).with_retry(no_retries).build()?)
+}
+
+/// Sets the algorithms of the HTTP clients. Unlike a member's ports, they offer the curve P-384,
+/// which some servers require.
+pub(super) fn install_crypto_provider() {
+    let mut provider = (*raftkv_tls::provider()).clone();
+    provider.kx_groups.push(SECP384R1);
+    // An error only means that a provider is installed already.
+    provider.install_default().ok();
+}
+
+/// Whether `NO_PROXY` has the wildcard, which `reqwest` applies to host names but not to addresses.
+fn excludes_all_proxies() -> bool {
+    let hosts = env::var("NO_PROXY").or_else(|_| env::var("no_proxy")).unwrap_or_default();
+    hosts.split(',').any(|host| host.trim() == "*")
 }
 
 /// Whether uploads get checksum headers. Object Lock requires them, and some older servers reject

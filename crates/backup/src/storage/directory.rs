@@ -8,7 +8,7 @@ use std::fs::{self, DirBuilder, File, ReadDir};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Write};
 use std::ops::Range;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,9 +21,9 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
 use super::content::{FileContent, FileSizes};
-use super::partial_file::PartialFile;
-use super::room::{Room, existing_ancestor};
-use crate::files::checksum::ChecksumHasher;
+use super::partial_file::{PartialFile, RANDOM_PREFIX};
+use super::presence::{LastSeen, Presence};
+use super::room::Room;
 use crate::files::name::is_hour_directory;
 use crate::{BackupParts, Checksum, Error, FileName, PARTIAL, read_chunks};
 
@@ -44,36 +44,14 @@ const SYNC_TIME_GOAL: Duration = Duration::from_secs(1);
 /// steps keep a listing from blocking the uploads.
 const STEP_NAMES: usize = if cfg!(test) { 2 } else { 512 };
 
-/// A directory that has disappeared counts as unreachable for this long, and then as deleted.
-const ABSENCE_MAX: Duration = Duration::from_secs(20);
+/// A partial file with a random name counts as abandoned once it is unchanged for this long.
+const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3600);
 
 #[derive(Clone)]
 pub struct BackupDirectory {
     path: PathBuf,
-    last_seen: Arc<parking_lot::Mutex<Option<LastSeen>>>,
+    last_seen: Arc<parking_lot::Mutex<LastSeen>>,
     turn: Arc<Mutex<()>>,
-}
-
-/// When the directory last existed, and on which device.
-#[derive(Clone, Copy)]
-struct LastSeen {
-    device: u64,
-    time: Instant,
-}
-
-/// What is at the path of the directory.
-#[derive(Clone, Copy)]
-enum Presence {
-    Missing,
-    Empty,
-    HasFiles,
-}
-
-impl Presence {
-    fn of(path: &Path) -> io::Result<Self> {
-        let Some(mut entries) = if_exists(fs::read_dir(path))? else { return Ok(Presence::Missing) };
-        Ok(if entries.next().is_none() { Presence::Empty } else { Presence::HasFiles })
-    }
 }
 
 impl BackupDirectory {
@@ -85,33 +63,12 @@ impl BackupDirectory {
         self.path.join(name).display().to_string()
     }
 
-    /// Fails if the directory existed earlier, but has recently disappeared, or its file system is
-    /// no longer mounted. In both cases, its files must not be reported as lost, and new files
-    /// would go to the wrong place.
-    async fn check_reachable(&self) -> Result<(), Error> {
+    /// Fails if the directory has recently disappeared, or its file system is no longer mounted.
+    /// Both are noticed only in comparison with an earlier call.
+    pub async fn check_reachable(&self) -> Result<(), Error> {
         let path = self.path.clone();
-        let look = move || {
-            let presence = Presence::of(&path)?;
-            let device = fs::metadata(existing_ancestor(&path)?)?.dev();
-            Ok((device, presence))
-        };
-        let (device, presence) = self.step("open", &self.path, look).await?;
-
-        let mut last_seen = self.last_seen.lock();
-        let why = match (presence, *last_seen) {
-            (Presence::Missing | Presence::Empty, Some(seen)) if seen.device != device => {
-                "its file system is no longer mounted; mount it again, or restart this member if that is intended"
-            }
-            (Presence::Missing, Some(seen)) if seen.time.elapsed() < ABSENCE_MAX => {
-                "the directory has disappeared; check that its volume is mounted"
-            }
-            (Presence::Missing, _) => return Ok(()),
-            (Presence::Empty | Presence::HasFiles, _) => {
-                *last_seen = Some(LastSeen { device, time: Instant::now() });
-                return Ok(());
-            }
-        };
-        Err(Error::file("open", &self.path, io::Error::other(why)))
+        let presence = self.step("open", &self.path, move || Presence::of(&path)).await?;
+        self.last_seen.lock().update(presence).map_err(|error| Error::file("open", &self.path, error))
     }
 
     /// Lists files, including those in the hourly subdirectories. A directory that does not exist
@@ -171,11 +128,9 @@ impl BackupDirectory {
         let directory = self.create_parent(&path).await?;
         let file_name = unfinished.file_name();
         let mut file = self.step("create", &path, move || PartialFile::create(&directory, &file_name)).await?;
-        let mut written = ChecksumHasher::default();
         let mut sync_bytes = UNSYNCED_BYTES_MIN;
         while let Some(part) = parts.next().await {
             let mut part = part.map_err(|source| Error::Content { url: path.display().to_string(), source })?;
-            written.add(&part);
             while !part.is_empty() {
                 let chunk = part.split_to(part.len().min(sync_bytes as usize));
                 file = self.step("write", &path, move || file.write_all(&chunk).map(|()| file)).await?;
@@ -191,7 +146,7 @@ impl BackupDirectory {
 
         let partial = format!("{unfinished}{PARTIAL}");
         let (_, content) = self.get(&partial).await?.ok_or_else(|| Error::Missing(self.path.join(&partial)))?;
-        let checksum = written.checksum().read_back(content, path.display().to_string()).await?;
+        let checksum = file.checksum().read_back(content, path.display().to_string()).await?;
         let published = path.clone();
         self.step("rename", &path, move || file.publish(&published)).await?;
         Ok(checksum)
@@ -272,10 +227,27 @@ impl BackupDirectory {
             let Some(subdirectory) = subdirectory else { return Ok(()) };
             match fs::remove_dir(subdirectory) {
                 Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => Ok(()),
+                // The subdirectory is a symbolic link, which the operator has created.
+                Err(error) if error.kind() == io::ErrorKind::NotADirectory => Ok(()),
                 other => if_exists(other).map(drop),
             }
         };
         self.step("delete", &path, delete).await
+    }
+
+    /// Deletes the partial files with random names that killed processes have left behind.
+    pub async fn delete_abandoned(&self) -> Result<(), Error> {
+        for name in self.sorted_names(RANDOM_PREFIX.to_owned()..format!("{RANDOM_PREFIX}~")).await? {
+            let path = self.path.join(name);
+            let deleted = path.clone();
+            let delete = move || {
+                let modified = fs::symlink_metadata(&deleted)?.modified()?;
+                let is_abandoned = modified.elapsed().is_ok_and(|age| age >= ABANDONED_AFTER);
+                if is_abandoned { fs::remove_file(deleted) } else { Ok(()) }
+            };
+            self.step("delete", &path, move || if_exists(delete())).await?;
+        }
+        Ok(())
     }
 
     /// Runs blocking work with a timeout. Steps run one at a time, so a hung disk blocks only one
@@ -314,19 +286,31 @@ fn next_sizes(directory: &Path, names: &mut impl Iterator<Item = String>) -> io:
         && let Some(name) = names.next()
     {
         let path = directory.join(&name);
-        let Some(metadata) = if_exists(fs::metadata(&path))? else { continue };
-        if !metadata.is_dir() {
-            sizes.push((name, metadata.len()));
-        } else if is_hour_directory(&name) {
-            for entry in if_exists(fs::read_dir(&path))?.into_iter().flatten() {
-                let entry = entry?;
-                let nested = format!("{name}/{}", entry.file_name().to_string_lossy());
-                sizes.extend(if_exists(entry.metadata())?.map(|metadata| (nested, metadata.len())));
-            }
+        if !is_hour_directory(&name) {
+            sizes.extend(file_size(&path)?.map(|size_bytes| (name, size_bytes)));
+            continue;
+        }
+        let entries = if_exists(fs::read_dir(&path))?;
+        if entries.is_none() && path.is_symlink() {
+            return Err(io::Error::other(format!("the symbolic link {name} is broken; repair or remove it")));
+        }
+        for entry in entries.into_iter().flatten() {
+            let entry = entry?;
+            let nested = format!("{name}/{}", entry.file_name().to_string_lossy());
+            sizes.extend(file_size(&entry.path())?.map(|size_bytes| (nested, size_bytes)));
         }
     }
     sizes.sort();
     Ok(sizes)
+}
+
+/// Returns the size of a file, and follows symbolic links. A broken link counts as an empty file,
+/// so that a restore reports it instead of stopping before it.
+fn file_size(path: &Path) -> io::Result<Option<u64>> {
+    Ok(match if_exists(fs::metadata(path))? {
+        Some(metadata) => (!metadata.is_dir()).then_some(metadata.len()),
+        None => path.is_symlink().then_some(0),
+    })
 }
 
 fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {

@@ -48,10 +48,13 @@ pub struct S3HttpClient {
 
 impl S3HttpClient {
     /// Without `uses_tls`, the client also works on a machine that has no CA certificates.
-    pub fn new(uses_tls: bool) -> reqwest::Result<Self> {
+    pub fn new(uses_tls: bool, uses_proxies: bool) -> reqwest::Result<Self> {
         let mut builder = reqwest::Client::builder().user_agent("raftkv").http1_only().connect_timeout(CONNECT_TIMEOUT);
         if !uses_tls {
             builder = builder.tls_certs_only([]);
+        }
+        if !uses_proxies {
+            builder = builder.no_proxy();
         }
         Ok(S3HttpClient { client: builder.build()?, drain_rate: Arc::new(DRAIN_RATE_MAX.into()) })
     }
@@ -146,9 +149,8 @@ mod tests {
     use super::*;
 
     fn client() -> S3HttpClient {
-        // This fails if another test has installed it.
-        (*raftkv_tls::provider()).clone().install_default().ok();
-        S3HttpClient::new(false).unwrap()
+        crate::storage::connect::install_crypto_provider();
+        S3HttpClient::new(false, false).unwrap()
     }
 
     #[tokio::test(start_paused = true)]

@@ -7,11 +7,16 @@ use std::path::Path;
 
 use tempfile::{NamedTempFile, TempPath};
 
-use crate::PARTIAL;
+use crate::files::checksum::ChecksumHasher;
+use crate::{Checksum, PARTIAL, read_chunks};
+
+/// The random name of an unfinished file starts with this.
+pub const RANDOM_PREFIX: &str = "raftkv-partial-backup-";
 
 /// An unfinished backup. Only its owner can read it, and it is deleted unless it is published.
 pub struct PartialFile {
     file: NamedTempFile,
+    written: ChecksumHasher,
     size_bytes: u64,
     unsynced_bytes: u64,
 }
@@ -20,7 +25,7 @@ impl PartialFile {
     /// Creates `NAME.partial`, which listings show as an unfinished backup.
     pub(crate) fn create(directory: &Path, name: &str) -> io::Result<Self> {
         let file = tempfile::Builder::new().prefix(name).rand_bytes(0).suffix(PARTIAL).tempfile_in(directory)?;
-        Ok(PartialFile { file, size_bytes: 0, unsynced_bytes: 0 })
+        Ok(PartialFile::new(file))
     }
 
     /// Creates a file with a random name, for a backup whose name depends on its content.
@@ -28,10 +33,19 @@ impl PartialFile {
     /// Without a directory, the file is in `TMPDIR`, has no name, and cannot be published.
     pub fn create_random(directory: Option<&Path>) -> io::Result<Self> {
         let file = match directory {
-            Some(directory) => NamedTempFile::with_prefix_in("raftkv-partial-backup-", directory)?,
+            Some(directory) => NamedTempFile::with_prefix_in(RANDOM_PREFIX, directory)?,
             None => unnamed_file(&std::env::temp_dir())?,
         };
-        Ok(PartialFile { file, size_bytes: 0, unsynced_bytes: 0 })
+        Ok(PartialFile::new(file))
+    }
+
+    fn new(file: NamedTempFile) -> Self {
+        PartialFile { file, written: ChecksumHasher::default(), size_bytes: 0, unsynced_bytes: 0 }
+    }
+
+    /// Returns the checksum of the bytes that were written.
+    pub(crate) fn checksum(&self) -> Checksum {
+        self.written.checksum()
     }
 
     pub fn path(&self) -> &Path {
@@ -61,21 +75,40 @@ impl PartialFile {
         Ok(())
     }
 
+    /// Makes the content durable, and checks that the disk returns what was written.
+    pub fn read_back(&mut self) -> io::Result<()> {
+        self.sync()?;
+        let mut read = ChecksumHasher::default();
+        for chunk in read_chunks(self.reopen()?) {
+            read.add(&chunk?);
+        }
+        if read.checksum() != self.checksum() {
+            return Err(io::Error::other("the bytes read back differ from those written; check the storage"));
+        }
+        Ok(())
+    }
+
     /// Makes the file durable at `path`, which is in the same directory. Replaces an existing file.
     pub fn publish(mut self, path: &Path) -> io::Result<()> {
         if self.unsynced_bytes > 0 {
             self.sync()?;
         }
         let directory = self.path().parent().expect("a file is in a directory").to_owned();
-        self.file.persist(path)?;
+        let file = self.file.persist(path)?;
         // Without a directory fsync, a power failure could undo the rename.
-        File::open(directory)?.sync_all()
+        match File::open(directory) {
+            // A write-only directory cannot be opened. Journaling file systems also commit the
+            // rename when the file is synced.
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => file.sync_all(),
+            directory => directory?.sync_all(),
+        }
     }
 }
 
 impl Write for PartialFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.file.as_file_mut().write(bytes)?;
+        self.written.add(&bytes[..written]);
         self.size_bytes += written as u64;
         self.unsynced_bytes += written as u64;
         Ok(written)

@@ -120,12 +120,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_passing_faults_of_a_known_server_are_awaited() {
         let throttled = || S3Error::Unavailable { code: "SlowDown".to_owned() };
-        let down = || S3Error::Unreachable { host: None, cause: "refused".to_owned() };
+        let down = || S3Error::Unreachable { host: None, proxy: None, cause: "refused".to_owned() };
         let command = Retrier::new(Retries::Long(drop));
         assert!(!outlasts(&command, 2, down).await);
         assert!(outlasts(&command, 119, throttled).await && outlasts(&command, 119, down).await);
         assert!(!outlasts(&command, 130, throttled).await);
-        assert!(!outlasts(&command, 1, || S3Error::Rejected { code: "AccessDenied".to_owned() }).await);
+        assert!(!outlasts(&command, 1, || S3Error::of_response(hyper::StatusCode::FORBIDDEN, None)).await);
 
         let schedule = Retrier::new(Retries::Brief);
         assert!(!outlasts(&schedule, 2, throttled).await && outlasts(&schedule.for_transfer(), 119, down).await);

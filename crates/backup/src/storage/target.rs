@@ -117,6 +117,19 @@ impl Target {
         })
     }
 
+    /// Deletes the partial files that killed processes have left in a directory. In S3, a lifecycle
+    /// rule removes abandoned uploads.
+    pub async fn delete_abandoned(&self) -> Result<(), Error> {
+        let Target::Directory(directory) = self else { return Ok(()) };
+        directory.delete_abandoned().await
+    }
+
+    /// Fails if the target is a directory on a share that has been unmounted since the last call.
+    pub(crate) async fn check_mounted(&self) -> Result<(), Error> {
+        let Target::Directory(directory) = self else { return Ok(()) };
+        directory.check_reachable().await
+    }
+
     /// Fails if this process may not add files. It leaves nothing behind.
     pub(crate) async fn check_writable(&self) -> Result<(), Error> {
         dispatch!(self, |storage| storage.check_writable().await)

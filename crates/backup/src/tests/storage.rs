@@ -1,5 +1,7 @@
 //! Files and their markers in a directory.
 
+use std::os::unix::fs::symlink;
+use std::path::Path;
 use std::time::Duration;
 
 use futures_util::{TryStreamExt, stream};
@@ -95,6 +97,27 @@ async fn vanished_directory_is_unreachable_at_first() {
     tokio::time::resume();
     assert_eq!(files.target.size(name).await.unwrap(), None);
     files.target.add_marker(name, Marker::Corrupt).await.unwrap();
+}
+
+#[tokio::test]
+async fn links_are_followed_and_broken_ones_reported() {
+    let (files, elsewhere) = (Files::new(), TempDir::new().unwrap());
+    files.backup(1);
+    let newest = files.archives(1..=3)[1];
+    let replace_with_link = |path: &Path, name: &str| {
+        fs::rename(path, elsewhere.path().join(name)).unwrap();
+        symlink(elsewhere.path().join(name), path).unwrap();
+    };
+    let path = files.directory.path().join(newest.to_string());
+    replace_with_link(&path, "file");
+    replace_with_link(path.parent().unwrap(), "hour");
+    assert_eq!(files.plan_newest().await.unwrap(), [1, 2, 3]);
+
+    fs::remove_file(elsewhere.path().join("file")).unwrap();
+    assert_fails(files.plan_newest().await, newest);
+    files.target.delete_path(&newest.to_string()).await.unwrap();
+    fs::remove_dir_all(elsewhere.path().join("hour")).unwrap();
+    assert_fails(files.plan_newest().await, "is broken");
 }
 
 /// S3 lists all objects under a prefix, and a deletion must tell them apart.

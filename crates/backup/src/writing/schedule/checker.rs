@@ -127,9 +127,10 @@ impl Checker<'_> {
         self.record_coverage(&listing, &before, archived);
         leader.record.lock().checked = Some(time);
         match first_kept {
-            Some(first_kept) => self.expire(target, &retention, first_kept, policy).await,
-            None => Ok(()),
+            Some(first_kept) => self.expire(target, &retention, first_kept, policy).await?,
+            None => {}
         }
+        target.delete_abandoned().await
     }
 
     /// Returns the policy that determines which files expire. Returns `None` until any previous

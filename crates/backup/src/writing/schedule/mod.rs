@@ -289,7 +289,6 @@ impl Scheduler {
     async fn observe_disk(&self) {
         let Location::Path(path) = &self.schedule.location else { return };
         loop {
-            sleep(SPACE_CHECK_INTERVAL).await;
             match self.is_log_short_beside_backups().await {
                 Ok(false) => self.log_lacks_space.clear(),
                 Ok(true) if self.log_lacks_space.is_set() => {}
@@ -302,11 +301,14 @@ impl Scheduler {
                 }
                 Err(error) => debug!(%error, "cannot check the free space on the data disk"),
             }
+            sleep(SPACE_CHECK_INTERVAL).await;
         }
     }
 
     async fn is_log_short_beside_backups(&self) -> Result<bool, Error> {
         let target = self.target().await?;
+        // A member notices an unmount only if it has seen the mount, so followers must look, too.
+        target.check_mounted().await?;
         let room = target.room(&self.log, self.snapshot_bytes()).await?;
         Ok(!room.shortage(DiskAmount::default()).is_zero() && !target.clusters().await?.is_empty())
     }

@@ -1,5 +1,7 @@
 //! `raftkv backup`.
 
+mod upload;
+
 use std::env;
 use std::ffi::OsString;
 use std::fmt::Display;
@@ -12,8 +14,8 @@ use futures_util::StreamExt;
 use raftkv_backup::fetch::progress;
 use raftkv_backup::restore::{self, BackupHeader, verify_backup};
 use raftkv_backup::{
-    Bucket, Catalog, ClusterTimeline, FileKind, FileName, Location, PartialFile, Recipients, Retries, S3Url, Target,
-    read_parts,
+    Bucket, Catalog, ClusterTimeline, Error as BackupError, FileKind, FileName, Location, PartialFile, Recipients,
+    Retries, S3Url, Target, read_parts,
 };
 use raftkv_client::Client;
 use raftkv_config::kind::Declare;
@@ -21,6 +23,7 @@ use raftkv_log::{SNAPSHOT_MAGIC, WalError};
 use raftkv_store::moment::Time;
 use serde_json::json;
 
+use self::upload::{create, overwrite, until_signal};
 use super::{ClientCommand, CommandError, Printer, Result};
 use crate::error::warn;
 use crate::source::own_timeline;
@@ -35,6 +38,9 @@ Examples:
   raftkv backup s3://backups/raftkv/
   raftkv backup - | ssh archive 'cat > monday.raftkv'
   raftkv restore monday.raftkv --data-dir /var/lib/raftkv";
+
+/// Linux follows at most this many symbolic links in a path.
+const LINKS_MAX: usize = 40;
 
 /// Save a backup of the store to a file, a directory or S3
 #[derive(Debug, Args)]
@@ -51,6 +57,10 @@ pub struct Backup {
     /// Encrypt the backup for these public keys from `age-keygen`
     #[arg(long, protective(), additive(|_| true), value_name = "KEY,KEY", env = "RAFTKV_BACKUP_RECIPIENTS")]
     recipients: Option<String>,
+
+    /// Write an unencrypted backup even if the destination has encrypted ones
+    #[arg(long)]
+    allow_plaintext: bool,
 }
 
 /// A backup that has reached its destination.
@@ -76,7 +86,7 @@ impl ClientCommand for Backup {
             return Ok(out.raw().flush()?);
         }
         let Saved { url, bytes, revision } = match Location::parse(&self.url).map_err(CommandError::Usage)? {
-            Location::Path(path) => self.save(client, path, &recipients).await?,
+            Location::Path(path) => until_signal(self.save(client, path, &recipients)).await?,
             Location::S3(url) => self.upload(client, &url, &recipients).await?,
         };
         let plain = format!("{url}: {bytes} bytes, revision {revision}");
@@ -88,21 +98,23 @@ impl Backup {
     /// Writes the backup to the path that the user has `typed`, or into it if it is a directory.
     async fn save(&self, client: &Client, typed: PathBuf, recipients: &Recipients) -> Result<Saved> {
         let failed = |error: io::Error| CommandError::File(format!("cannot write {}: {error}", typed.display()));
-        // Replace the target of a symlink, not the symlink itself.
-        let mut resolved = fs::canonicalize(&typed).or_else(|_| path::absolute(&typed)).map_err(failed)?;
+        let mut resolved = follow_links(&typed).map_err(failed)?;
         let mut shown = typed.clone();
         let is_directory = resolved.is_dir() || typed.as_os_str().as_encoded_bytes().ends_with(b"/");
         let directory = if is_directory { &resolved } else { resolved.parent().expect("a file is in a directory") };
         let target = Target::open(&Location::Path(directory.to_owned()), Retries::Long(warn)).await?;
-        warn_of_plaintext(&target, recipients).await;
+        self.check_plaintext(&target, recipients).await?;
 
         let (mut file, header) = if is_directory {
             fs::create_dir_all(&resolved).map_err(failed)?;
+            if let Err(error) = target.delete_abandoned().await {
+                warn(error);
+            }
             let (file, header, name) = download_named(client, &target, Some(&resolved), recipients).await?;
             resolved.push(&name);
             shown.push(&name);
             (file, header)
-        } else if resolved.exists() && !resolved.is_file() {
+        } else if typed.exists() && !typed.is_file() {
             return Err(CommandError::File(format!(
                 "{} is not a regular file; name one, or use - for stdout",
                 typed.display()
@@ -113,7 +125,7 @@ impl Backup {
 
         // Sync before checking the existing file. The fsync may take seconds, in which another
         // process could replace the checked file before the rename.
-        file.sync().map_err(failed)?;
+        file.read_back().map_err(failed)?;
         let url = shown.display().to_string();
         if !self.force
             && resolved.exists()
@@ -132,73 +144,81 @@ impl Backup {
     async fn upload(&self, client: &Client, url: &S3Url, recipients: &Recipients) -> Result<Saved> {
         let (bucket, key) = Bucket::resolve(url, Retries::Long(warn)).await?;
         let target = Target::Bucket(bucket.clone());
-        warn_of_plaintext(&target, recipients).await;
-        // Without a key, the URL is a prefix, and the backup gets a generated name.
-        let Some(key) = key else {
-            let (file, header, name) = download_named(client, &target, None, recipients).await?;
-            put(&bucket, &name, &file).await?;
-            return Ok(Saved { url: bucket.url(&name), bytes: file.size_bytes(), revision: header.revision });
+        self.check_plaintext(&target, recipients).await?;
+        let (file, header, key, exists) = match key {
+            Some(key) => {
+                let exists = bucket.size(&key).await?.is_some();
+                if exists && !self.force {
+                    return Err(CommandError::File(format!("{url} exists; choose another key or add --force")));
+                }
+                let (file, header) = download(client, None, recipients).await?;
+                (file, header, key, exists)
+            }
+            // The URL is a prefix, so the backup gets a generated name.
+            None => {
+                let (file, header, name) = download_named(client, &target, None, recipients).await?;
+                (file, header, name, false)
+            }
         };
-
-        let exists = bucket.size(&key).await?.is_some();
-        if exists && !self.force {
-            return Err(CommandError::File(format!("{url} exists; choose another key or add --force")));
-        }
-        let (file, header) = download(client, None, recipients).await?;
         if exists {
-            // An existing object stays until its replacement is verified.
-            let replacement = format!("{key}.{}.new", Time::now().0);
-            put(&bucket, &replacement, &file).await?;
-            bucket.rename(&replacement, &key).await?;
+            overwrite(&bucket, &key, &file).await?;
         } else {
-            put(&bucket, &key, &file).await?;
+            create(&bucket, &key, &file).await?;
         }
         Ok(Saved { url: bucket.url(&key), bytes: file.size_bytes(), revision: header.revision })
     }
+
+    /// Fails if an unencrypted backup is about to join encrypted ones.
+    async fn check_plaintext(&self, target: &Target, recipients: &Recipients) -> Result<()> {
+        if !recipients.is_empty() || self.allow_plaintext {
+            return Ok(());
+        }
+        let url = target.url("");
+        match is_encrypted(target).await {
+            Ok(false) => Ok(()),
+            Ok(true) => Err(CommandError::File(format!(
+                "{url} has encrypted backups, but this one would be plaintext; add --recipients with their public \
+                 keys, or --allow-plaintext"
+            ))),
+            // The user may be allowed to write a file but not to list the others.
+            Err(BackupError::File { source, .. }) if source.kind() == io::ErrorKind::PermissionDenied => {
+                warn(format_args!(
+                    "this backup is plaintext; cannot check whether the others in {url} are encrypted: {source}"
+                ));
+                Ok(())
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
 }
 
-/// Warns if an unencrypted backup is about to join encrypted ones.
-async fn warn_of_plaintext(target: &Target, recipients: &Recipients) {
-    if !recipients.is_empty() {
-        return;
-    }
-    let url = target.url("");
-    match has_encrypted_backups(target).await {
-        Ok(false) => {}
-        Ok(true) => warn(format_args!("{url} has encrypted backups, but this one is plaintext; add --recipients")),
-        // Only warn, because the user may be allowed to write a file but not to list the others.
-        Err(error) => warn(format_args!(
-            "this backup is plaintext; cannot check whether the others in {url} are encrypted: {error}"
-        )),
-    }
-}
-
-/// Whether any cluster has a recent backup in the target that is encrypted.
-async fn has_encrypted_backups(target: &Target) -> Result<bool> {
+/// Whether any cluster encrypts its recent backups in the target. If a cluster has scheduled
+/// backups, the newest one decides, because the operator may have turned encryption off.
+async fn is_encrypted(target: &Target) -> Result<bool, BackupError> {
     for cluster_id in target.clusters().await? {
         let listing = Catalog::open(target, cluster_id).await?.listing;
-        if listing.backups.iter().any(|backup| backup.name.is_encrypted) {
+        let is_encrypted = match listing.scheduled_backups().next_back() {
+            Some(newest) => newest.is_encrypted,
+            None => listing.backups.iter().any(|backup| backup.name.is_encrypted),
+        };
+        if is_encrypted {
             return Ok(true);
         }
     }
     Ok(false)
 }
 
-/// Uploads a file as a new object, and deletes the object if reading it back gives other bytes.
-async fn put(bucket: &Bucket, key: &str, file: &PartialFile) -> Result<()> {
-    let content =
-        file.reopen().map_err(|error| CommandError::File(format!("cannot read {}: {error}", file.path().display())))?;
-    let progress = progress("uploading", file.size_bytes());
-    let parts = read_parts(progress.wrap_read(content));
-    if let Err(error) = bucket.put(key, file.size_bytes(), parts).await {
-        if matches!(error, raftkv_backup::Error::Mismatch { .. })
-            && let Err(error) = bucket.delete(key).await
-        {
-            warn(error);
+/// Returns the absolute path of the file that a write to `path` would reach. That file need not
+/// exist.
+fn follow_links(path: &Path) -> io::Result<PathBuf> {
+    let mut path = path::absolute(path)?;
+    for _ in 0..LINKS_MAX {
+        if !path.is_symlink() {
+            return Ok(path);
         }
-        return Err(error.into());
+        path = path.with_file_name("").join(fs::read_link(&path)?);
     }
-    Ok(())
+    Err(rustix::io::Errno::LOOP.into())
 }
 
 /// Receives a backup into a temporary file, verifies it, and encrypts it if there are recipients.

@@ -1,0 +1,79 @@
+//! Uploads a manual backup to S3, and leaves nothing behind after a failure or a signal.
+
+use std::time::Duration;
+
+use raftkv_backup::fetch::progress;
+use raftkv_backup::{Bucket, Error as BackupError, PartialFile, read_parts};
+use raftkv_store::moment::Time;
+use tokio::time::timeout;
+
+use crate::commands::lock::forwarded_signals;
+use crate::error::{CommandError, Result, warn};
+
+/// How long a failed or interrupted command tries to remove what it has uploaded.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Runs `work` until a signal asks the process to end. The work is then dropped, which removes its
+/// partial file.
+pub async fn until_signal<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+    let mut signals = forwarded_signals().map_err(CommandError::Runtime)?;
+    tokio::select! {
+        outcome = work => outcome,
+        // As in a shell, the exit code for a signal is 128 plus its number.
+        signal = signals.next() => Err(CommandError::Reported(128 + signal as u8)),
+    }
+}
+
+/// Uploads a file as a new object, and deletes the object if reading it back gives other bytes.
+pub async fn create(bucket: &Bucket, key: &str, file: &PartialFile) -> Result<()> {
+    let uploaded = put(bucket, key, file).await?;
+    if matches!(uploaded, Err(BackupError::Mismatch { .. })) {
+        clean_up(bucket, key).await;
+    }
+    Ok(uploaded?)
+}
+
+/// Replaces an object.
+///
+/// An upload is atomic, but can be verified only after it has replaced the old backup. So a trial
+/// upload to another key first shows that the storage returns this file intact. Copying that object
+/// would save the second upload, but S3 servers differ in whether and how they copy.
+pub async fn overwrite(bucket: &Bucket, key: &str, file: &PartialFile) -> Result<()> {
+    let trial = format!("{key}.{}.new", Time::now().0);
+    let uploaded = match put(bucket, &trial, file).await {
+        Ok(Ok(())) => match put(bucket, key, file).await {
+            Ok(Err(error @ BackupError::Mismatch { .. })) => {
+                return Err(CommandError::File(format!("{error}. The new backup is intact in {}", bucket.url(&trial))));
+            }
+            other => other,
+        },
+        failed => failed,
+    };
+    clean_up(bucket, &trial).await;
+    Ok(uploaded??)
+}
+
+/// Uploads a file and reads it back. The inner result is that of the bucket, and the outer one
+/// reports a signal or an unreadable file.
+async fn put(bucket: &Bucket, key: &str, file: &PartialFile) -> Result<Result<(), BackupError>> {
+    let content =
+        file.reopen().map_err(|error| CommandError::File(format!("cannot read {}: {error}", file.path().display())))?;
+    let progress = progress("uploading", file.size_bytes());
+    let parts = read_parts(progress.wrap_read(content));
+    let uploaded = until_signal(async { Ok(bucket.put(key, file.size_bytes(), parts).await.map(drop)) }).await;
+    if timeout(CLEANUP_TIMEOUT, bucket.wait_for_aborts()).await.is_err() {
+        warn(format_args!("cannot abort the upload of {} within {CLEANUP_TIMEOUT:?}", bucket.url(key)));
+    }
+    uploaded
+}
+
+/// Deletes an object that is no longer needed. A failure does not change the command's outcome.
+async fn clean_up(bucket: &Bucket, key: &str) {
+    match timeout(CLEANUP_TIMEOUT, bucket.delete(key)).await {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => warn(error),
+        Err(_) => {
+            warn(format_args!("cannot delete {} within {CLEANUP_TIMEOUT:?}; delete it yourself", bucket.url(key)))
+        }
+    }
+}
