@@ -24,6 +24,7 @@ use raftkv_store::moment::Time;
 use serde_json::json;
 
 use self::upload::{create, overwrite, until_signal};
+use super::private_output::make_stdout_private;
 use super::{ClientCommand, CommandError, Printer, Result};
 use crate::error::warn;
 use crate::source::own_timeline;
@@ -77,6 +78,12 @@ impl ClientCommand for Backup {
             None => Recipients::default(),
         };
         if self.url == "-" {
+            if out.is_terminal() {
+                return Err(CommandError::usage(
+                    "cannot print a binary backup to the terminal; redirect stdout, or name a file",
+                ));
+            }
+            make_stdout_private();
             if recipients.is_empty() {
                 receive(client, out.raw(), "stdout").await?;
             } else {
