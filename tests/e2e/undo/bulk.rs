@@ -7,22 +7,24 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, thread};
 
+use raftkv_client::{Op, Txn};
 use serde_json::json;
 
 use super::{count, fill, fill_with, revision};
-use crate::harness::{Cluster, Node};
+use crate::harness::{Cluster, Node, block_on, request};
 use crate::shell::Shell;
 
-/// Returns an endpoint for `node` that fails for good once a connection has sent `bytes`.
-fn failing_endpoint(node: &Node, bytes: u64) -> String {
+/// Returns an endpoint for `node` that fails for good once a connection has sent `bytes`. A
+/// connection receives up to `response_bytes`.
+fn failing_endpoint(node: &Node, bytes: u64, response_bytes: u64) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let (endpoint, member) = (format!("http://{}", listener.local_addr().unwrap()), node.address());
     let has_failed = Arc::new(AtomicBool::new(false));
     thread::spawn(move || {
         for client in listener.incoming().map(Result::unwrap).take_while(|_| !has_failed.load(Ordering::SeqCst)) {
             let server = TcpStream::connect(member).unwrap();
-            let (mut responses, mut receiver) = (server.try_clone().unwrap(), client.try_clone().unwrap());
-            thread::spawn(move || io::copy(&mut responses, &mut receiver));
+            let (responses, mut receiver) = (server.try_clone().unwrap(), client.try_clone().unwrap());
+            thread::spawn(move || io::copy(&mut responses.take(response_bytes), &mut receiver));
             let has_failed = has_failed.clone();
             thread::spawn(move || {
                 if io::copy(&mut (&client).take(bytes), &mut &server).is_ok_and(|sent| sent == bytes) {
@@ -56,7 +58,7 @@ fn interrupted_command_finds_its_displaced_source() {
         shell.with("XDG_STATE_HOME", "/dev/null").must_fail(&line, 3, &["nothing was written", "XDG_STATE_HOME"]);
         assert_eq!(count(node, "k/"), 0);
 
-        let failing = shell.with("RAFTKV_ENDPOINTS", &failing_endpoint(node, 6 << 20));
+        let failing = shell.with("RAFTKV_ENDPOINTS", &failing_endpoint(node, 6 << 20, u64::MAX));
         let (code, _, why) = failing.run(&line.replace("30s", "15s"));
         assert!(code == Some(4) && why.contains("not atomic") && why.contains("wrote 4 keys"), "{why}");
         assert!(node.status().unwrap()["compacted"].as_u64() > Some(before + 1));
@@ -97,4 +99,34 @@ fn change_of_2000_keys_and_4_mb_is_one_revision() {
     node.must_put("one-more", "");
     let (_, printed, notes) = shell.run("revert --all --to 1 --dry-run -o json");
     assert!(notes.contains("not atomic") && printed.contains(r#""atomic":false"#), "{notes}");
+}
+
+#[test]
+fn undo_of_one_key_reads_no_other_later_change() {
+    let cluster = Cluster::start(1);
+    let (node, shell) = (&cluster.nodes[0], Shell::new(&cluster));
+    shell.must_run("put k v");
+    shell.must_run("del k");
+    fill_with(node, "other/", 1, &vec![b'v'; 1 << 20]);
+    shell.with("RAFTKV_ENDPOINTS", &failing_endpoint(node, u64::MAX, 100_000)).must_run("undo 3 --yes");
+    assert_eq!(node.must_get("k"), b"v");
+}
+
+#[test]
+fn appended_value_above_the_size_limit_comes_back() {
+    let mut cluster = Cluster::with_flags(1, &["--max-value-bytes=1024"]);
+    cluster.start_all();
+    let (node, shell) = (&cluster.nodes[0], Shell::new(&cluster));
+    let pieces = ["a", "b", "c"].map(|letter| letter.repeat(1000));
+    let then = pieces.iter().map(|piece| Op::append("log", piece)).collect();
+    block_on(node.client().txn(&Txn { then, ..Txn::new() })).unwrap();
+    let restores: [&dyn Fn(); 3] =
+        [&|| drop(shell.must_run("undo 3 --yes")), &|| drop(shell.must_run("revert log --to 2 --yes")), &|| {
+            drop(request("POST", node.port, "/v1/undo?revision=7", b"").unwrap())
+        }];
+    for restore in restores {
+        shell.must_run("del log");
+        restore();
+        assert_eq!(node.must_get("log"), pieces.concat().as_bytes());
+    }
 }

@@ -16,7 +16,7 @@ use tracing::warn;
 use crate::command::{Block, Command, Compare, KeyRange, LeaseOption, Op, Operand, Relation};
 use crate::service::session::Guarded;
 use crate::service::undo::{
-    ChangedKey, Decision, Difference, Policy, Reason, Rules, TXN_KEYS_MAX, Tally, TxnSize, entry,
+    ChangedKey, Decision, Difference, Policy, Reason, Rules, TXN_KEYS_MAX, Tally, TxnSize, entry, pieces,
 };
 use crate::service::{Caller, Consistency, Error, Revisioned, Session};
 use crate::state::{Change, OpResult, Requirement, State, Version, WorkLimit};
@@ -303,7 +303,8 @@ impl Session<'_> {
         updates: &watch::Sender<UndoProgress>,
     ) -> Result<u64, UndoError> {
         let publish = |report: &Report| updates.send_modify(|progress| progress.done = report.tally.counts.total());
-        let mut done = self.transact(vec![block(batch)], None).await?;
+        let value_bytes_max = self.service.value_bytes_max;
+        let mut done = self.transact(vec![block(batch, value_bytes_max)], None).await?;
         if done.value.succeeded {
             batch.iter().for_each(|inverse| report.add(inverse, Decision::Pending));
             publish(report);
@@ -316,7 +317,7 @@ impl Session<'_> {
         // Give each key its own nested transaction. That form is larger, so it takes two requests.
         for half in batch.chunks(batch.len().div_ceil(2)) {
             let mut blocks = vec![Block { then: (1..=half.len() as u32).map(Op::Txn).collect(), ..Block::default() }];
-            blocks.extend(half.chunks(1).map(block));
+            blocks.extend(half.chunks(1).map(|inverse| block(inverse, value_bytes_max)));
             done = self.transact(blocks, None).await?;
             for (inverse, result) in half.iter().zip(&done.value.results) {
                 let is_written = matches!(result, OpResult::Txn(nested) if nested.succeeded);
@@ -329,7 +330,7 @@ impl Session<'_> {
 }
 
 /// Returns a transaction that restores these keys if none of them has changed.
-fn block<'d>(inverses: &'d [Difference<'_>]) -> Block<'d> {
+fn block<'d>(inverses: &'d [Difference<'_>], value_bytes_max: usize) -> Block<'d> {
     let mut block = Block::default();
     for inverse in inverses {
         let keys = KeyRange::One(inverse.key().into());
@@ -343,8 +344,10 @@ fn block<'d>(inverses: &'d [Difference<'_>]) -> Block<'d> {
                     None if wanted.lease != 0 => LeaseOption::Keep { must_exist: false },
                     None => LeaseOption::None,
                 };
-                let value = Some(wanted.value[..].into());
-                block.then.push(Op::Put { key: inverse.key().into(), value, lease, prev: false });
+                let key = inverse.key();
+                let (first, rest) = pieces(&wanted.value, value_bytes_max);
+                block.then.push(Op::Put { key: key.into(), value: Some(first.into()), lease, prev: false });
+                block.then.extend(rest.map(|piece| Op::Append { key: key.into(), value: piece.into() }));
             }
             Some(_) => {}
         }

@@ -20,6 +20,10 @@ const TXN_BYTES_MAX: Threshold = Threshold { normal: 4_200_000, tiny: 1000 };
 /// The encoded size of a condition and an operation, besides their keys and their value.
 const WRITE_BYTES: usize = 64;
 
+/// `append` can grow a value beyond the size limit of a put, so a former value of the store is
+/// restored by a put and appends. This many pieces cover every value under the default limit.
+pub const VALUE_PIECES_MAX: usize = 4;
+
 /// A key as it should be, and as it is in the cluster. At least one side has it.
 #[derive(Debug, Clone)]
 pub struct Difference<'s> {
@@ -81,6 +85,12 @@ impl Difference<'_> {
         let value_fits = self.wanted.is_none_or(|wanted| wanted.value.len() <= value_bytes_max);
         value_fits && (1..=KEY_BYTES_MAX).contains(&self.key().len())
     }
+}
+
+/// Splits a value into the part that a put writes, and the parts that are appended to it.
+pub fn pieces(value: &[u8], value_bytes_max: usize) -> (&[u8], impl Iterator<Item = &[u8]>) {
+    let (first, rest) = value.split_at(value.len().min(value_bytes_max));
+    (first, rest.chunks(value_bytes_max.max(1)))
 }
 
 /// Converts a key of the store.

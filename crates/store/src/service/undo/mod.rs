@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use raftkv_json_types::ListEntry;
 use serde::{Deserialize, Serialize};
 
-pub use self::difference::{Counts, Difference, TXN_KEYS_MAX, TxnSize, batches, entry};
+pub use self::difference::{Counts, Difference, TXN_KEYS_MAX, TxnSize, VALUE_PIECES_MAX, batches, entry, pieces};
 
 /// A key that the revision has changed, and what is known about it now.
 ///
@@ -173,7 +173,7 @@ impl Rules {
             Since::Unchanged if !inverse.is_write() => return Decision::Pending,
             Since::Unchanged if inverse.has_lease() && self.policy.leased == Leased::Refuse => Reason::Leased,
             Since::Unchanged if changed.has_lease_ended => Reason::LeaseEnded,
-            Since::Unchanged if !inverse.fits(self.value_bytes_max) => Reason::TooLarge,
+            Since::Unchanged if !inverse.fits(VALUE_PIECES_MAX * self.value_bytes_max) => Reason::TooLarge,
             Since::Unchanged if changed.is_forbidden => Reason::Forbidden,
             Since::Unchanged => return Decision::Pending,
         };

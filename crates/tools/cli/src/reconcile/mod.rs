@@ -17,7 +17,7 @@ mod value_diff;
 use clap::Args;
 use raftkv_base::counted;
 use raftkv_client::{Client, Error, Op, OpPut, Range};
-use raftkv_store::undo::{Counts, Difference, Leased};
+use raftkv_store::undo::{Counts, Difference, Leased, VALUE_PIECES_MAX};
 
 use self::difference::compare;
 use self::report::Summary;
@@ -156,7 +156,9 @@ impl<'a> Reconcile<'a> {
         let needed_revision = self.saved.map_or(found.revision, |saved| saved.revision);
         let limits = Limits::read(self.client, &self.ranges[0], needed_revision).await?;
         self.options.check_excludes(found.writes.iter().chain(&found.excluded).map(Difference::key))?;
-        let oversized = Vec::from_iter(found.writes.extract_if(.., |write| !write.fits(limits.value_bytes_max)));
+        let pieces_max = if self.saved.is_some() { VALUE_PIECES_MAX } else { 1 };
+        let fits = |write: &Difference<'_>| write.fits(pieces_max * limits.value_bytes_max);
+        let oversized = Vec::from_iter(found.writes.extract_if(.., |write| !fits(write)));
 
         let is_dry_run = self.options.dry_run;
         report::print(out, &found.writes, None, is_dry_run)?;
@@ -254,7 +256,7 @@ impl<'a> Reconcile<'a> {
         let writes = std::mem::take(&mut planned.writes);
         let operation = |write: &Difference<'_>| match (write.wanted, self.source.ttls.get(write.key())) {
             (Some(wanted), Some(ttl)) => Op::Put(OpPut::new(&wanted.key, &wanted.value).ttl(*ttl)),
-            _ => operation(write, None),
+            _ => operation(write, None, &limits),
         };
         let mut writer = Writer::new(self.client, writes.len(), planned.revision, &operation);
         // `verify` reports the keys that are not written.

@@ -4,7 +4,7 @@ use bytesize::ByteSize;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use raftkv_base::counted;
 use raftkv_client::{Client, Compare, Error, Op, OpPut, OpResult, Range, Txn};
-use raftkv_store::undo::{Counts, Difference, TXN_KEYS_MAX, TxnSize, batches};
+use raftkv_store::undo::{Counts, Difference, TXN_KEYS_MAX, TxnSize, batches, pieces};
 
 use crate::error::{CommandError, Result, warn};
 
@@ -107,10 +107,15 @@ fn halves<T>(items: &[T]) -> impl DoubleEndedIterator<Item = &[T]> {
 
 /// Returns the operation that removes a difference. A put attaches its key to `lease`. Without one,
 /// a key with a lease in the source keeps its current lease, and any other key loses it.
-pub fn operation(write: &Difference<'_>, lease: Option<u64>) -> Op {
+pub fn operation(write: &Difference<'_>, lease: Option<u64>, limits: &Limits) -> Op {
     let Some(wanted) = write.wanted else { return Op::delete(write.key()) };
     let keep_ttl = lease.is_none() && wanted.lease != 0;
-    Op::Put(OpPut { lease, keep_ttl, ..OpPut::new(write.key(), &wanted.value) })
+    let (first, rest) = pieces(&wanted.value, limits.value_bytes_max);
+    let put = Op::Put(OpPut { lease, keep_ttl, ..OpPut::new(write.key(), first) });
+    if first.len() == wanted.value.len() {
+        return put;
+    }
+    Op::Txn(rest.fold(Txn::new().then(put), |txn, piece| txn.then(Op::append(write.key(), piece))))
 }
 
 /// Sends transactions whose writes are conditional on their keys being unchanged.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
 use raftkv_base::counted;
-use raftkv_client::{Client, Error, Op, Range};
+use raftkv_client::{Client, Error, Range};
 use raftkv_store::undo::{ChangedKey, Decision, Difference, Policy, Reason, Rules, Tally, batches};
 
 use super::ReconcileOptions;
@@ -93,7 +93,7 @@ pub async fn run(
     if !plan.transactions.is_empty() {
         warn(format_args!("to undo this, revert the same keys with --to {}", revision.read_until));
     }
-    let summary = plan.write(client, revision.read_until, options.exclude_changed).await?;
+    let summary = plan.write(client, &limits, revision.read_until, options.exclude_changed).await?;
     saved.inspect(|saved| saved.remove());
     plan.finish(out, summary, false)
 }
@@ -166,9 +166,15 @@ impl<'r> UndoPlan<'r> {
     }
 
     /// Writes the transactions in key order. The cluster is at `revision`.
-    async fn write(&mut self, client: &Client, revision: u64, excludes_changed: bool) -> Result<Summary> {
+    async fn write(
+        &mut self,
+        client: &Client,
+        limits: &Limits,
+        revision: u64,
+        excludes_changed: bool,
+    ) -> Result<Summary> {
         let keys = self.transactions.iter().map(Vec::len).sum();
-        let restore = |inverse: &Difference<'_>| -> Op { operation(inverse, inverse.lease_to_attach()) };
+        let restore = |inverse: &Difference<'_>| operation(inverse, inverse.lease_to_attach(), limits);
         let mut writer = Writer::new(client, keys, revision, &restore).only_if(|inverse| inverse.is_write());
         for keys in &self.transactions {
             if excludes_changed {
@@ -230,6 +236,7 @@ mod tests {
         let client = Client::new(&server.addresses().client_url).unwrap();
         let entries =
             Vec::from_iter((100..400).map(|n| ListEntry { key: n.to_string().into(), ..ListEntry::default() }));
+        let limits = Limits { value_bytes_max: 1, keys_max: 100, history_room_bytes: 0 };
         for (excludes_changed, keys_afterward) in [(false, 102), (true, 300)] {
             client.delete_all().await.unwrap();
             let mut pending =
@@ -242,7 +249,7 @@ mod tests {
 
             let mut plan =
                 UndoPlan { transactions: pending.chunks(100).map(Vec::from).collect(), ..UndoPlan::default() };
-            match plan.write(&client, revision, excludes_changed).await {
+            match plan.write(&client, &limits, revision, excludes_changed).await {
                 Ok(summary) => assert_eq!((summary.counts.created, summary.changed), (298, 2)),
                 Err(error) => assert!(error.to_string().contains("stopped after 100 keys"), "{error}"),
             }

@@ -165,6 +165,10 @@ fn parse(json: Value) -> Result<Line, String> {
             "has the field {name:?}, which would have no effect; remove it, or use \"ttl\" for an expiry"
         ));
     }
+    // A line from `raftkv watch` would otherwise turn a deletion into an empty value.
+    if json["type"] == "delete" {
+        return Err("has the type \"delete\", but a line can only write a key; remove that line".to_owned());
+    }
     let ttl = parse_ttl(&json["ttl"])?;
     let mut entry = ListEntry::deserialize(json).map_err(|error| format!("is invalid: {error}"))?;
     if ttl.is_some() {
@@ -293,6 +297,7 @@ mod tests {
             (r#"{"key":"a","value":"","TTL":"1h"}"#, "the field \"TTL\""),
             (r#"{"key":"a","value":"","expiresAt":1}"#, "the field \"expiresAt\""),
             (r#"{"key":"a","value":"","encoding":"hex"}"#, "the field \"encoding\""),
+            (r#"{"key":"a","value":"","type":"delete"}"#, "can only write a key"),
             ("[]", "entry 2 needs either key"),
             (first, "the key \"b\" twice"),
         ] {

@@ -171,7 +171,7 @@ fn undo_of_a_revoked_lease_writes_nothing() {
 fn oversized_value_blocks_the_whole_undo() {
     let member = Member::with_config(Config { max_value_bytes: 1024, ..Config::temporary() });
     let append = json!({ "append": { "key": "large", "value": "v".repeat(1000) } });
-    member.write([append.clone(), append, put("a", "v")]);
+    member.write(vec![append; 5].into_iter().chain([put("a", "v")]));
     let revision = member.write(["a", "large"].map(delete));
     assert_eq!(member.run::<Undo>(&format!("{revision} --yes")).expect(1, "size").skipped(), ["large"]);
     assert!(member.keys().is_empty());
