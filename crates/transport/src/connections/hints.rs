@@ -10,7 +10,11 @@
 //! separate tasks, so that neither a wrong hint nor a stale name delays the other. A connection to
 //! a hinted address must pass the same certificate and identity checks as any other. A failure at a
 //! hinted address is not reported.
+//!
+//! A hint only has to outlast a stale DNS record, and its address may since belong to another
+//! service. So a member gives up on a hint that has failed for [`FAILING_TIME_MAX`].
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +27,7 @@ use hyper::Request;
 use hyper::header::HOST;
 use raftkv_cluster::PeerUrl;
 use raftkv_net::Connection;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::dial::{dial_address, drive, handshake, resolve_url};
 use crate::protocol::handshake::PING;
@@ -35,6 +39,9 @@ use crate::state::shared::Shared;
 /// an attempt immediately.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How long a member keeps trying a hint that fails.
+const FAILING_TIME_MAX: Duration = Duration::from_secs(60);
+
 /// Tries the hinted addresses while the peer's stream is closed, until this task is cancelled.
 ///
 /// A successful connection goes into the peer's `hinted_slot`, where the task that opens the stream
@@ -42,9 +49,22 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
     loop {
         peer.until_disconnected().await;
+        tokio::select! {
+            biased;
+            () = peer.until_connected() => {}
+            () = search(&shared, &peer) => {}
+        }
+    }
+}
+
+/// Tries the hinted addresses during one disconnection, until this future is dropped.
+async fn search(shared: &Shared, peer: &Peer) {
+    let mut first_attempts = FirstAttempts::default();
+    loop {
         let changed = shared.address_hints.changed();
+        let hints = first_attempts.select(shared.address_hints.of(peer.id), Instant::now());
         let attempt = async {
-            if let Some(connection) = connect(&shared, &peer).await {
+            if let Some(connection) = connect(shared, peer, &hints).await {
                 peer.hinted_slot.put(connection);
                 peer.connect_now.notify_one();
             }
@@ -58,10 +78,22 @@ pub async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
     }
 }
 
+/// When each of a peer's hints was first tried.
+#[derive(Default)]
+struct FirstAttempts(BTreeMap<Hint, Instant>);
+
+impl FirstAttempts {
+    /// Returns the current `hints` that are still worth trying.
+    fn select(&mut self, mut hints: BTreeSet<Hint>, now: Instant) -> BTreeSet<Hint> {
+        self.0.retain(|hint, _| hints.contains(hint));
+        hints.retain(|hint| now - *self.0.entry(*hint).or_insert(now) < FAILING_TIME_MAX);
+        hints
+    }
+}
+
 /// Tries all hints concurrently. Returns a connection to the first address at which the peer
 /// responds.
-async fn connect(shared: &Shared, peer: &Peer) -> Option<Connection> {
-    let hints = shared.address_hints.of(peer.id);
+async fn connect(shared: &Shared, peer: &Peer, hints: &BTreeSet<Hint>) -> Option<Connection> {
     let mut attempts = FuturesUnordered::new();
     // A URL with an IP address cannot be stale: the member changes its URL when it moves.
     for (_, url) in peer.urls().into_iter().filter(|(_, url)| url.has_name()) {
@@ -97,4 +129,31 @@ async fn try_hint(shared: &Shared, peer: &Peer, url: PeerUrl, hint: Hint) -> Opt
         return None;
     }
     dial_address(&shared.tls, peer, address).await.ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::protocol::handshake::Incarnation;
+
+    /// The peer restarts at the same address, and only one of two members notices it.
+    #[test]
+    fn hint_is_tried_for_a_minute_unless_it_changes() {
+        let [old, new] = [1, 2]
+            .map(|boot| Hint { address: [10, 0, 0, 3].into(), incarnation: Incarnation { directory_id: 7, boot } });
+        let (mut first_attempts, began) = (FirstAttempts::default(), Instant::now());
+        for (seconds, known, tried) in [
+            (0, &[old][..], &[old][..]),
+            (59, &[old], &[old]),
+            (60, &[old], &[]),
+            (600, &[old, new], &[new]),
+            (659, &[new], &[new]),
+            (660, &[new], &[]),
+            (661, &[old, new], &[old]),
+        ] {
+            let now = began + Duration::from_secs(seconds);
+            let selected = first_attempts.select(known.iter().copied().collect(), now);
+            assert_eq!(Vec::from_iter(selected), tried, "after {seconds} s");
+        }
+    }
 }

@@ -342,6 +342,11 @@ impl Peer {
         self.has_route.subscribe().wait_for(|has_route| !has_route).await.expect("this value has the sender");
     }
 
+    /// Waits until the peer's stream is open.
+    pub async fn until_connected(&self) {
+        self.has_route.subscribe().wait_for(|has_route| *has_route).await.expect("this value has the sender");
+    }
+
     /// Returns whether a request may open a connection now.
     ///
     /// After a failed attempt, one request per [`RECONNECT_DELAY`] may retry.
