@@ -90,23 +90,19 @@ async fn long_retried_write_takes_effect_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn write_waits_30_seconds_for_a_leader() {
+async fn only_idempotent_write_has_an_age_limit() {
     with_timeout(90, async |world| {
         let victim = leader(world) % 3 + 1;
         lock(world).net.separate(victim, &[1, 2, 3]);
         sleep(Duration::from_secs(4)).await;
         let began = Instant::now();
         let too_old = async { (add(world, victim).await, began.elapsed().as_secs()) };
-        let in_time = async {
-            sleep(Duration::from_secs(3)).await;
-            put(world, victim).await
-        };
         let heal = async {
-            sleep(Duration::from_secs(31)).await;
+            sleep(Duration::from_secs(70)).await;
             lock(world).net.cut.clear();
         };
-        let (too_old, in_time, ()) = tokio::join!(biased; too_old, in_time, heal);
-        assert_eq!((too_old, in_time), ((Err(Error::NotApplied(Rejection::NoLeader)), 30), Ok(())));
+        let (too_old, plain, ()) = tokio::join!(biased; too_old, put(world, victim), heal);
+        assert_eq!((too_old, plain), ((Err(Error::NotApplied(Rejection::NoLeader)), 15), Ok(())));
         assert_eq!(counter(world, victim).await, None);
     })
     .await;

@@ -334,9 +334,9 @@ async fn large_deletion_ends_before_its_key_expires() {
     let settings = Settings { request_timeout: Duration::from_secs(600), ..Settings::default() };
     on_path_with(settings, Path { link: 75_000, ..FAST }, async |cluster| {
         let deletions = join_all((0..20).map(|_| cluster.delete(cluster.members[0], 300_000)));
-        let outcomes = timeout(Duration::from_secs(35), deletions).await.unwrap();
+        let outcomes = timeout(Duration::from_secs(20), deletions).await.unwrap();
         let rejected = outcomes.iter().filter(|outcome| **outcome == Err(BUSY)).count();
-        assert_eq!(rejected, 12, "eight start within 30 s: {outcomes:?}");
+        assert_eq!(rejected, 16, "four start within 15 s: {outcomes:?}");
         assert_eq!(cluster.delete(cluster.members[0], 300_000).await, Ok(()));
     })
     .await;

@@ -103,9 +103,9 @@ pub enum Space {
 /// A client's request to the node.
 #[derive(Debug)]
 pub enum Request<A> {
-    /// Replicates `command`. Completes when this node has applied it, or when it fails. The
-    /// write's age counts from `received_at`.
-    Write { command: Bytes, received_at: Instant, reply: WriteReply<A> },
+    /// Replicates `command`. Completes when this node has applied it, or when it fails. A write
+    /// with `received_at` has an age limit, which counts from that time.
+    Write { command: Bytes, received_at: Option<Instant>, reply: WriteReply<A> },
     /// Makes a read of the local state linearizable. Completes when this node has applied
     /// every entry that was committed at the time of the request.
     Read { reply: ReadReply },

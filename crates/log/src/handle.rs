@@ -84,8 +84,7 @@ impl<S: StateMachine> Handle<S> {
     /// [`Typed`](crate::Typed) state, call [`Handle::propose`] instead.
     ///
     /// Concurrent commands are applied in any order. If the caller drops the future, the command
-    /// may still be applied, even after later ones. A command that has reached no log after 30 s is
-    /// rejected, whatever the request timeout is.
+    /// may still be applied, even after later ones.
     ///
     /// # Errors
     ///
@@ -93,12 +92,17 @@ impl<S: StateMachine> Handle<S> {
     /// may still be applied, so retry it only if it is idempotent.
     /// A command above [`COMMAND_BYTES_MAX`] gets [`Rejection::TooLarge`].
     pub async fn write(&self, command: Bytes) -> Result<Applied<S::Output>, Failure> {
-        self.write_received_at(command, Instant::now()).await
+        self.write_received_at(command, None).await
     }
 
-    /// Like [`Handle::write`], for a command that has already waited since `received_at`.
+    /// Like [`Handle::write`]. With `received_at`, the command is rejected unless it reaches a log
+    /// within [`raftkv_base::WRITE_AGE_MAX`] of that time, whatever the request timeout is.
     #[doc(hidden)]
-    pub async fn write_received_at(&self, command: Bytes, received_at: Instant) -> Result<Applied<S::Output>, Failure> {
+    pub async fn write_received_at(
+        &self,
+        command: Bytes,
+        received_at: Option<Instant>,
+    ) -> Result<Applied<S::Output>, Failure> {
         if command.len() > COMMAND_BYTES_MAX {
             return Err(Failure::Rejected(Rejection::TooLarge));
         }

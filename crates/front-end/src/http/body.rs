@@ -10,6 +10,7 @@ use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::{Body, Frame};
 use hyper::{Method, StatusCode};
+use raftkv_base::WRITE_AGE_MAX;
 use raftkv_memory_budget::Charge;
 use raftkv_store as store;
 use tokio::time::{Instant, Sleep, sleep_until, timeout};
@@ -185,27 +186,32 @@ impl BodyTimeout<'_> {
                 waiting = true;
                 let now = Instant::now();
                 body.waiting_since = Some(now);
-                self.reset_timer(now);
+                self.reset_timer(now, body.expires_at);
             }
             let timer = self.timer.as_mut().expect("waiting sets the timer");
-            timer.sleep.as_mut().poll(cx).map(|()| Err(stalled()))
+            timer.sleep.as_mut().poll(cx).map(|()| Err(too_slow(body)))
         })
         .await
     }
 
     /// Sets the timer for the next chunk.
-    fn reset_timer(&mut self, now: Instant) {
+    fn reset_timer(&mut self, now: Instant, expires_at: Option<Instant>) {
         let chunk_deadline = now + self.limits.body_idle_timeout;
         let timer = self.timer.get_or_insert_with(|| BodyTimer {
             body_deadline: now + self.limits.body_timeout,
             sleep: Box::pin(sleep_until(chunk_deadline)),
         });
-        timer.sleep.as_mut().reset(chunk_deadline.min(timer.body_deadline));
+        let deadline = chunk_deadline.min(timer.body_deadline);
+        timer.sleep.as_mut().reset(expires_at.map_or(deadline, |expires_at| expires_at.min(deadline)));
     }
 }
 
-fn stalled() -> ApiError {
-    ApiError::new(StatusCode::REQUEST_TIMEOUT, "not applied: timed out reading the request body")
+fn too_slow(body: &RequestBody) -> ApiError {
+    let mut message = "not applied: timed out reading the request body".to_owned();
+    if body.expires_at.is_some_and(|expires_at| expires_at <= Instant::now()) {
+        message += &format!("; with an Idempotency-Key, it must arrive within {} s", WRITE_AGE_MAX.as_secs());
+    }
+    ApiError::new(StatusCode::REQUEST_TIMEOUT, message)
 }
 
 fn broken(error: &hyper::Error) -> ApiError {

@@ -15,6 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use parking_lot::Mutex;
+use raftkv_base::WRITE_AGE_MAX;
 use raftkv_memory_budget::{Account, Charge};
 use tokio::time::Instant;
 
@@ -51,6 +52,8 @@ pub struct RequestBody {
     /// How long reading the body has waited for the client, without the current wait.
     pub(super) waited: Duration,
     pub(super) waiting_since: Option<Instant>,
+    /// When the write reaches its age limit, if it has one. The body must have arrived by then.
+    pub(super) expires_at: Option<Instant>,
 }
 
 impl RequestBody {
@@ -61,9 +64,16 @@ impl RequestBody {
             is_paused: false,
             waited: Duration::ZERO,
             waiting_since: None,
+            expires_at: None,
         };
         body.set_paused(true);
         body
+    }
+
+    /// Limits the upload to the age limit of a write with an idempotency key. `received_at` is the
+    /// time of the request's head.
+    pub fn limit_age(&mut self, received_at: Option<Instant>) {
+        self.expires_at = received_at.map(|at| at + WRITE_AGE_MAX);
     }
 
     fn set_paused(&mut self, is_paused: bool) {

@@ -87,8 +87,9 @@ pub(super) async fn respond(
 ) -> HttpResponse {
     let HttpRequest { client, method, uri, .. } = request;
     let failed = if is_read(method) { ApiError::read_failed } else { ApiError::write_failed };
-    // This is the time of the request's head. The body may take another minute.
+    // This is the time of the request's head, so the upload counts toward the write's age.
     let received_at = if request.headers.is_idempotent() { client.account().received_at() } else { None };
+    request.body.limit_age(received_at);
     let authorize = async {
         if let Some(leader_timeout) = &request.headers.leader_timeout
             // Boxed, so that this branch does not enlarge every request's future.

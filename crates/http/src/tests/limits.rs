@@ -242,7 +242,7 @@ async fn steady_upload_may_take_its_time() {
 async fn slow_body_counts_toward_the_age_of_a_write() {
     let server = Server::with(Limits { body_idle_timeout: Duration::from_secs(60), ..Limits::default() }).await;
     for (header, seconds, status) in
-        [("idempotency-key: a", 20, 204), ("idempotency-key: b", 31, 503), ("x: y", 31, 204)]
+        [("idempotency-key: a", 10, 204), ("idempotency-key: b", 16, 408), ("x: y", 31, 204)]
     {
         let mut client = server.client().await;
         let head = format!("PUT /k HTTP/1.1\r\nhost: localhost\r\n{header}\r\nexpect: 100-continue\r\n");
@@ -254,7 +254,8 @@ async fn slow_body_counts_toward_the_age_of_a_write() {
             tokio::time::advance(Duration::from_secs(1)).await;
         }
         tokio::time::resume();
-        assert_eq!(client.ask("v").await.status, status, "{header}");
+        let response = if status == 408 { client.receive().await } else { client.ask("v").await };
+        assert_eq!(response.status, status, "{header}");
     }
 }
 

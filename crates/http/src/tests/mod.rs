@@ -214,7 +214,7 @@ impl Node {
     fn respond(&mut self, proposal: Request<Results>, mode: Mode) {
         match (proposal, mode) {
             (Request::Write { reply, .. }, Mode::Reject(failure)) => channel::respond(reply, Err(failure)),
-            (Request::Write { received_at, reply, .. }, _) if received_at.elapsed() > WRITE_AGE_MAX => {
+            (Request::Write { received_at: Some(at), reply, .. }, _) if at.elapsed() > WRITE_AGE_MAX => {
                 channel::respond(reply, Err(Failure::Rejected(Rejection::NoLeader)));
             }
             // Reads continue while a disk is full.

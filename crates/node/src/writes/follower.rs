@@ -16,7 +16,7 @@ use raftkv_cluster::MemberId;
 use tokio::time::Instant;
 
 use super::own_writes::{OwnWrites, WriteLimits};
-use super::pending::{Pending, Proposed};
+use super::pending::{OwnWrite, Pending, Proposed};
 use super::queue::size_of_writes;
 use super::window::{Class, PathEstimate, Window};
 use crate::core::Core;
@@ -124,28 +124,58 @@ impl Follower {
                 if room == 0 || !is_due {
                     break;
                 }
-                outbox.extend(self.next_batch(own, class, room, now));
+                self.forward_next(own, class, room, outbox, now);
             }
         }
         self.window.set_limited(is_limited);
     }
 
-    /// Adds the next batch of a class to the window, and returns its message.
-    fn next_batch<A>(&mut self, own: &mut OwnWrites<A>, class: Class, room: usize, now: Tick) -> Option<Message> {
+    /// Forwards the next writes of a class.
+    ///
+    /// A batch is dropped as a whole when its time is up. So the writes that reach their age limit
+    /// before their deadline get a separate batch, and do not shorten the time of the others.
+    fn forward_next<A>(
+        &mut self,
+        own: &mut OwnWrites<A>,
+        class: Class,
+        room: usize,
+        outbox: &mut Vec<Message>,
+        now: Tick,
+    ) {
         let sent_at = Instant::now();
-        let writes = own.take_batch(class, room, sent_at);
-        own.group_commit.sent(writes.last()?.0.counter);
-        let batch = own.next_batch_number();
-        self.window.send(batch, class, size_of_writes(&writes));
-        self.unanswered.insert(batch, writes.clone());
+        let mut writes = own.take_batch(class, room, sent_at);
+        let Some((last, _)) = writes.last() else { return };
+        own.group_commit.sent(last.counter);
 
+        let tick = self.limits.tick;
+        let ages_first = |write: &OwnWrite<A>| write.is_too_old(sent_at + duration(write.deadline - now, tick));
+        let aging = writes.extract_if(.., |(request, _)| own.pending.get(*request).is_some_and(ages_first)).collect();
+        for writes in [aging, writes] {
+            outbox.extend(self.add_batch(own, class, writes, sent_at, now));
+        }
+    }
+
+    /// Adds a batch to the window, and returns its message. Returns `None` if there are no writes.
+    fn add_batch<A>(
+        &mut self,
+        own: &mut OwnWrites<A>,
+        class: Class,
+        writes: Vec<Proposed>,
+        sent_at: Instant,
+        now: Tick,
+    ) -> Option<Message> {
         // The leader must append the batch before any of its writes times out or reaches the age
         // limit.
         let pending = || writes.iter().filter_map(|(request, _)| own.pending.get(*request));
         let until_deadline = duration(pending().map(|write| write.deadline).min()? - now, self.limits.tick);
-        let timeout = until_deadline.min(pending().map(|write| write.expires_at).min()? - sent_at);
+        let until_age_limits = pending().filter_map(|write| Some(write.expires_at? - sent_at));
+        let timeout = until_age_limits.fold(until_deadline, Duration::min);
         let wait = until_deadline.saturating_sub(self.limits.reserve());
         let reserve = timeout.saturating_sub(wait);
+
+        let batch = own.next_batch_number();
+        self.window.send(batch, class, size_of_writes(&writes));
+        self.unanswered.insert(batch, writes.clone());
         Some(Forward::Writes { batch, writes, timeout, reserve }.into_message(self.id, self.leader))
     }
 
@@ -204,7 +234,7 @@ impl Follower {
     /// would then occupy the window forever.
     pub fn forget_ended<A>(&mut self, pending: &Pending<A>) {
         let now = Instant::now();
-        let is_live = |(request, _): &Proposed| pending.get(*request).is_some_and(|write| now < write.expires_at);
+        let is_live = |(request, _): &Proposed| pending.get(*request).is_some_and(|write| !write.is_too_old(now));
         for (batch, _) in self.unanswered.extract_if(.., |_, writes| !writes.iter().any(is_live)) {
             self.window.forget(batch..=batch);
         }

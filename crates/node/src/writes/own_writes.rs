@@ -144,7 +144,7 @@ impl<A> OwnWrites<A> {
         let (queue, now) = (&mut self.queues[class as usize], Instant::now());
         queue.drop_abandoned();
         let mut rejected = 0;
-        while let Some(write) = queue.pop_if(|write| write.deadline <= latest_deadline || write.expires_at <= now) {
+        while let Some(write) = queue.pop_if(|write| write.deadline <= latest_deadline || write.is_too_old(now)) {
             channel::respond(write.reply, Err(Failure::Rejected(why)));
             rejected += 1;
         }

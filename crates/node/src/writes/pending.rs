@@ -41,9 +41,16 @@ pub struct OwnWrite<A> {
     pub reply: WriteReply<A>,
     /// The tick at which the write times out. Ticks do not advance while the process is paused.
     pub deadline: Tick,
-    /// The time at which the write reaches the age limit, and gets no further attempt. Unlike
-    /// ticks, this clock keeps running while the process is paused.
-    pub expires_at: Instant,
+    /// The time at which the write reaches its age limit, if it has one. Unlike ticks, this clock
+    /// keeps running while the process is paused.
+    pub expires_at: Option<Instant>,
+}
+
+impl<A> OwnWrite<A> {
+    /// Returns whether the write has reached its age limit, and so gets no further attempt.
+    pub fn is_too_old(&self, now: Instant) -> bool {
+        self.expires_at.is_some_and(|expires_at| expires_at <= now)
+    }
 }
 
 /// A write that has a request ID.
@@ -122,7 +129,7 @@ impl<A> Pending<A> {
         let mut size = 0;
         while let Some(counter) = self.waiting[class as usize].pop_front() {
             let Some(write) = self.find(counter) else { continue };
-            if write.own.expires_at <= now {
+            if write.own.is_too_old(now) {
                 write.is_waiting = false;
                 if !write.attempts.may_take_effect() {
                     self.reject(counter, Rejection::Busy);
@@ -229,8 +236,7 @@ impl<A> Pending<A> {
     pub fn expire(&mut self, now: Tick, rejection: Rejection) -> Expired {
         let mut expired = Expired { rejected: 0, unknown: 0 };
         let instant = Instant::now();
-        let is_hopeless =
-            |write: &PendingWrite<A>| write.own.expires_at <= instant && !write.attempts.may_take_effect();
+        let is_hopeless = |write: &PendingWrite<A>| write.own.is_too_old(instant) && !write.attempts.may_take_effect();
         let overdue = self.writes.iter().filter(|write| write.own.deadline <= now || is_hopeless(write));
         for counter in Vec::from_iter(overdue.map(|write| write.counter)) {
             let write = self.remove(counter).expect("the write is pending");
@@ -320,7 +326,7 @@ mod tests {
 
     fn write(pending: &mut Pending<()>, command: &'static str, deadline: Tick) -> WriteReceiver {
         let (reply, response) = oneshot::channel();
-        let (command, expires_at) = (Bytes::from_static(command.as_bytes()), Instant::now() + WRITE_AGE_MAX);
+        let (command, expires_at) = (Bytes::from_static(command.as_bytes()), Some(Instant::now() + WRITE_AGE_MAX));
         pending.accept(OwnWrite { command, reply, deadline, expires_at }, Class::Small);
         response
     }

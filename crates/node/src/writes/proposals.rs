@@ -1,7 +1,8 @@
 //! Proposes client writes: the leader appends them, and a follower forwards them to the leader.
 //!
 //! A write waits in the queue of its class until the window has room. It is rejected instead if too
-//! little time is left for its commit, or if it is older than [`WRITE_AGE_MAX`].
+//! little time is left for its commit, or if it has an age limit and is older than
+//! [`WRITE_AGE_MAX`].
 //!
 //! The member's own writes survive a change of leader. Measurements that depend on the leader, such
 //! as the window, belong to the [`Role`]. Each change of leader replaces the role, and so discards
@@ -108,9 +109,10 @@ impl<A> Proposals<A> {
     }
 
     /// Queues a write from a client of this member, or rejects it if too many writes are waiting.
-    pub fn accept(&mut self, command: Bytes, received_at: Instant, reply: WriteReply<A>, deadline: Tick) {
+    /// A write without `received_at` has no age limit.
+    pub fn accept(&mut self, command: Bytes, received_at: Option<Instant>, reply: WriteReply<A>, deadline: Tick) {
         let class = Class::of(&command, self.rules);
-        let write = OwnWrite { command, reply, deadline, expires_at: received_at + WRITE_AGE_MAX };
+        let write = OwnWrite { command, reply, deadline, expires_at: received_at.map(|at| at + WRITE_AGE_MAX) };
         if let Err(write) = self.own.accept(write, class) {
             channel::respond(write.reply, Err(Failure::Rejected(Rejection::Busy)));
             self.metrics.admission_rejections.inc();
@@ -385,7 +387,7 @@ mod tests {
 
     fn write_received_at(proposals: &mut Proposals<()>, bytes: usize, at: Instant, deadline: Tick) -> WriteReceiver {
         let (reply, response) = oneshot::channel();
-        proposals.accept(vec![0; bytes].into(), at, reply, deadline);
+        proposals.accept(vec![0; bytes].into(), Some(at), reply, deadline);
         response
     }
 
@@ -552,8 +554,8 @@ mod tests {
     async fn leader_gets_only_the_rest_of_the_age_limit() {
         let mut proposals = follower();
         let (reply, _response) = oneshot::channel();
-        proposals.accept(vec![0].into(), Instant::now(), reply, Tick(6000));
-        tokio::time::advance(Duration::from_secs(20)).await;
+        proposals.accept(vec![0].into(), Some(Instant::now()), reply, Tick(6000));
+        tokio::time::advance(Duration::from_secs(5)).await;
         propose(&mut proposals, &mut new_core(&[1, 2], &[]), &mut new_log(8 << 10, 0).0, Tick(0));
         let [Forward::Writes { timeout, reserve, .. }] = take_outbox(&mut proposals)[..] else { panic!("a batch") };
         assert_eq!((timeout, reserve), (Duration::from_secs(10), Duration::ZERO));
@@ -562,15 +564,33 @@ mod tests {
     /// The first write is older than the second, or has an earlier deadline.
     #[tokio::test(start_paused = true)]
     async fn batch_gets_timeout_of_its_most_urgent_write() {
-        for (age_seconds, deadline, timeout_seconds) in [(20, LATE_DEADLINE, 10), (0, Tick(30), 3)] {
+        for (age_seconds, [first, second], timeout_seconds) in
+            [(5, [LATE_DEADLINE; 2], 10), (0, [Tick(30), Tick(50)], 3)]
+        {
             let mut proposals = follower();
-            let _first = write_received_at(&mut proposals, 10, Instant::now(), deadline);
+            let _first = write_received_at(&mut proposals, 10, Instant::now(), first);
             tokio::time::advance(Duration::from_secs(age_seconds)).await;
-            let _second = write_received_at(&mut proposals, 10, Instant::now(), LATE_DEADLINE);
+            let _second = write_received_at(&mut proposals, 10, Instant::now(), second);
             propose(&mut proposals, &mut new_core(&[1, 2], &[]), &mut new_log(8 << 10, 0).0, Tick(0));
             let [Forward::Writes { timeout, .. }] = take_outbox(&mut proposals)[..] else { panic!("a batch") };
             assert_eq!(timeout, Duration::from_secs(timeout_seconds));
         }
+    }
+
+    /// The batch of the first write may be dropped on a slow link. That must not affect the second.
+    #[tokio::test(start_paused = true)]
+    async fn write_without_age_limit_keeps_its_timeout() {
+        let (mut proposals, (reply, _response)) = (follower(), oneshot::channel());
+        proposals.accept(vec![0].into(), None, reply, LATE_DEADLINE);
+        tokio::time::advance(2 * WRITE_AGE_MAX).await;
+        let _limited = write_received_at(&mut proposals, 10, Instant::now(), LATE_DEADLINE);
+        propose(&mut proposals, &mut new_core(&[1, 2], &[]), &mut new_log(8 << 10, 0).0, Tick(0));
+        let timeout = |forward| match forward {
+            Forward::Writes { timeout, .. } => timeout,
+            other => panic!("{other:?}"),
+        };
+        let timeouts = Vec::from_iter(take_outbox(&mut proposals).into_iter().map(timeout));
+        assert_eq!(timeouts, [WRITE_AGE_MAX, Duration::from_secs(600)]);
     }
 
     #[test]
@@ -584,11 +604,11 @@ mod tests {
         assert_eq!(response.try_recv().unwrap(), Err(Failure::Rejected(Rejection::NoLeader)));
     }
 
-    /// Both writes have waited for 20 s in the service. The leader returns one as it steps down.
+    /// Both writes have waited for 5 s in the service. The leader returns one as it steps down.
     #[tokio::test(start_paused = true)]
     async fn write_without_leader_is_rejected_at_age_limit() {
         let (mut proposals, core, received_at) = (follower(), new_core(&[1, 2], &[]), Instant::now());
-        tokio::time::advance(Duration::from_secs(20)).await;
+        tokio::time::advance(Duration::from_secs(5)).await;
         let returned = write_received_at(&mut proposals, 10, received_at, LATE_DEADLINE);
         let (batch, request) = forward(&mut proposals, Tick(0))[0];
         proposals.on_response(batch, vec![(request, Rejection::NoLeader)], Admission::Done, Tick(0));
@@ -709,11 +729,11 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn leader_appends_no_batch_beyond_the_age_limit() {
-        for (seconds, expected) in [(29, Admission::Done), (30, Admission::TimedOut)] {
+    async fn leader_appends_no_batch_beyond_its_timeout() {
+        for (seconds, expected) in [(69, Admission::Done), (70, Admission::TimedOut)] {
             let (mut proposals, mut core) = leader(&[1]);
             let last = core.last_index();
-            proposals.accept_forwarded(forwarded(1, vec![0].into(), 600), &core);
+            proposals.accept_forwarded(forwarded(1, vec![0].into(), 70), &core);
             tokio::time::advance(Duration::from_secs(seconds)).await;
             propose(&mut proposals, &mut core, &mut new_log(8 << 10, 0).0, Tick(0));
             let [Forward::Response { admission, .. }] = take_outbox(&mut proposals)[..] else { panic!("a response") };

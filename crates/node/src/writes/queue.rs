@@ -7,7 +7,6 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use raft::eraftpb::Message;
-use raftkv_base::WRITE_AGE_MAX;
 use raftkv_channels::{Rejection, RequestId};
 use raftkv_cluster::MemberId;
 use tokio::time::Instant;
@@ -138,8 +137,7 @@ impl ForwardedBatch {
     /// Creates a batch that has just arrived. Its `timeout` starts now, on this member's clock, so
     /// the clocks of two members are never compared.
     pub fn new(from: MemberId, number: u64, writes: Vec<Proposed>, timeout: Duration, reserve: Duration) -> Self {
-        let expires_at = Instant::now() + timeout.min(WRITE_AGE_MAX);
-        ForwardedBatch { from, number, writes, rejected: Vec::new(), expires_at, reserve: reserve.min(WRITE_AGE_MAX) }
+        ForwardedBatch { from, number, writes, rejected: Vec::new(), expires_at: Instant::now() + timeout, reserve }
     }
 
     fn bytes(&self) -> usize {

@@ -275,5 +275,5 @@ impl TestNode {
 }
 
 fn write_request<A>(command: Bytes, reply: raftkv_channels::WriteReply<A>) -> Request<A> {
-    Request::Write { command, received_at: Instant::now(), reply }
+    Request::Write { command, received_at: None, reply }
 }

@@ -66,7 +66,7 @@ pub struct Session<'a> {
     pub(super) service: &'a Service,
     pub(super) caller: &'a Caller,
     pub(super) denial_note: Option<&'a DenialNote>,
-    /// When the current write arrived. If this is `None`, the write's age counts from its proposal.
+    /// When the current write arrived. Only a write with an idempotency key has an age limit.
     pub(super) received_at: Option<Instant>,
 }
 
@@ -86,7 +86,7 @@ impl Service {
 impl<'a> Session<'a> {
     /// Returns a session for a request that began to arrive at `received_at`. The age of a write
     /// with an idempotency key counts from that time. Without `received_at`, the age counts from
-    /// the write's proposal.
+    /// the call that makes the write.
     #[must_use]
     pub fn for_request_from(self, received_at: Option<Instant>) -> Self {
         Session { received_at, ..self }

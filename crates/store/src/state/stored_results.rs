@@ -9,8 +9,10 @@
 //! - A medium result (above 128 bytes) is accepted if the total stays within 48 MiB.
 //! - A small result is accepted until the total has reached 64 MiB.
 
+use std::time::Duration;
+
 use bytes::Bytes;
-use raftkv_base::WRITE_AGE_MAX;
+use raftkv_base::{PROCESS_PAUSE_MAX, RETRY_TIME_MAX, WRITE_AGE_MAX};
 
 use super::map::deadlines::Deadlines;
 use super::map::key::Key;
@@ -20,7 +22,13 @@ use crate::clocks::StoreInstant;
 
 /// How long a result is stored. Clients must stop retrying before then.
 pub const KEPT_MILLIS: u64 = 60_000;
-const _: () = assert!(2 * WRITE_AGE_MAX.as_millis() <= KEPT_MILLIS as u128, "a result must outlive a late write");
+
+/// The time that is left for delays that no member can see, such as a TCP retransmission.
+const MARGIN: Duration = Duration::from_secs(5);
+const _: () = {
+    let latest_retry = RETRY_TIME_MAX.as_millis() + PROCESS_PAUSE_MAX.as_millis() + WRITE_AGE_MAX.as_millis();
+    assert!(latest_retry + MARGIN.as_millis() <= KEPT_MILLIS as u128, "a result must outlive its latest retry");
+};
 
 /// The total size of all results and their IDs. Above it, new writes with an ID are rejected,
 /// because a result is never dropped early.

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use raftkv_base::WRITE_AGE_MAX;
+use raftkv_base::PROCESS_PAUSE_MAX;
 use tokio::time::Instant;
 
 /// The interval of the heartbeat. The length of a pause can be overestimated by up to this
@@ -40,10 +40,10 @@ impl Heartbeat {
         is_alive
     }
 
-    /// Returns whether the process was paused for longer than [`WRITE_AGE_MAX`]. A heartbeat that
-    /// has stopped never resumes.
+    /// Returns whether the process was paused for longer than [`PROCESS_PAUSE_MAX`]. A heartbeat
+    /// that has stopped never resumes.
     pub fn has_stopped(&self, now: Instant) -> bool {
-        now.saturating_duration_since(*self.0.lock()) > WRITE_AGE_MAX
+        now.saturating_duration_since(*self.0.lock()) > PROCESS_PAUSE_MAX
     }
 }
 
@@ -55,7 +55,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn stopped_heartbeat_does_not_resume() {
         let heartbeat = Heartbeat::start();
-        tokio::time::advance(WRITE_AGE_MAX + HEARTBEAT_INTERVAL).await;
+        tokio::time::advance(PROCESS_PAUSE_MAX + HEARTBEAT_INTERVAL).await;
         assert!(!heartbeat.beat());
         assert!(heartbeat.has_stopped(Instant::now()));
     }

@@ -9,8 +9,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use prometheus_client::metrics::gauge::Gauge;
-use raftkv_base::LogThrottle;
-use raftkv_base::WRITE_AGE_MAX;
+use raftkv_base::{LogThrottle, PROCESS_PAUSE_MAX};
 use tokio::net::TcpStream;
 use tokio::task::{JoinError, JoinSet, yield_now};
 use tokio::time::{MissedTickBehavior, interval, sleep};
@@ -39,7 +38,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// and returns when the last connection has ended. Dropping the future ends all connections
 /// immediately. The gauge `open` counts the connections.
 ///
-/// If the process was paused for more than [`WRITE_AGE_MAX`], the loop closes all connections
+/// If the process was paused for more than [`PROCESS_PAUSE_MAX`], the loop closes all connections
 /// without reading their requests.
 pub async fn serve<P: Protocol>(
     listeners: Vec<impl Into<Listener>>,
@@ -156,7 +155,7 @@ impl<P: Protocol> Connections<P> {
                     "closed all connections to the {} port, because this process was paused for more than {} s; \
                      their clients may have retried their writes elsewhere",
                     P::PORT.name(),
-                    WRITE_AGE_MAX.as_secs()
+                    PROCESS_PAUSE_MAX.as_secs()
                 );
                 self.heartbeat = next;
             }
@@ -326,7 +325,7 @@ mod tests {
     /// The test shares the server's thread, so the server is paused until the test awaits.
     #[tokio::test]
     async fn only_a_long_pause_discards_waiting_requests() {
-        for (seconds, is_served) in [(29, true), (31, false)] {
+        for (seconds, is_served) in [(8, true), (11, false)] {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let (address, protocol) = (listener.local_addr().unwrap(), Counting::default());
             let (limits, stop) = (PortLimits::default(), CancellationToken::new());

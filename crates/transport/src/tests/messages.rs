@@ -342,7 +342,7 @@ async fn each_forwarded_batch_loses_only_its_own_transfer() {
 /// The message has arrived in the socket while the reader was paused.
 #[tokio::test(start_paused = true)]
 async fn message_from_a_long_pause_is_discarded() {
-    for (seconds, is_delivered) in [(29, true), (31, false)] {
+    for (seconds, is_delivered) in [(9, true), (11, false)] {
         let (events, mut received) = mpsc::channel(100);
         let reader = Shared::new(settings(2, 1, &dead_url(), Arc::new(NoSnapshots)), events, CancellationToken::new());
         let (sender, (mut link, body)) = (quiet_peer(1), http_body_util::Channel::<Bytes>::new(1));

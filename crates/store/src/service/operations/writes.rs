@@ -103,7 +103,7 @@ impl Session<'_> {
     pub(crate) async fn write(&self, command: Command<'_>, idempotency_key: Option<&[u8]>) -> Result<Output> {
         // The client may retry this write at another member, and the store remembers a result only
         // for a limited time. So the write's age counts from its arrival, including every wait.
-        let received_at = idempotency_key.map(|_| self.received_at());
+        let received_at = idempotency_key.map(|_| self.received_at.unwrap_or_else(Instant::now));
         let session = Session { received_at, ..*self };
         if self.checks_writes_early() {
             self.authorize(Requirement::Command(&command)).await?;
@@ -210,11 +210,7 @@ impl Session<'_> {
 
         let encoded = envelope.encode().ok_or(Error::TxnTooLarge)?;
         // The common route: a write with a small result.
-        Ok(self.service.log.write_received_at(encoded, self.received_at()).await?)
-    }
-
-    fn received_at(&self) -> Instant {
-        self.received_at.unwrap_or_else(Instant::now)
+        Ok(self.service.log.write_received_at(encoded, self.received_at).await?)
     }
 
     /// Replicates an envelope once there is memory for its results.
@@ -241,7 +237,7 @@ impl Session<'_> {
         if runs_alone || is_audited(envelope) {
             return self.propose_detached(encoded, callers, reservation, permit).await;
         }
-        self.service.write_reserved(encoded, self.received_at(), reservation).await
+        self.service.write_reserved(encoded, self.received_at, reservation).await
     }
 
     /// Waits until this member's earlier long envelopes are applied.
@@ -270,7 +266,7 @@ impl Session<'_> {
         let caller = self.caller.clone();
         let callers = Vec::from_iter(callers.iter().copied().cloned());
         let charge = self.account().charge(encoded.len());
-        let received_at = self.received_at();
+        let received_at = self.received_at;
         let task = tokio::spawn(async move {
             let proposed = service.write_reserved(encoded.clone(), received_at, reservation).await;
             let _held = (permit, charge);
@@ -293,7 +289,12 @@ type Committed = Revisioned<std::result::Result<Output, ApplyError>>;
 
 impl Service {
     /// Writes an envelope to the log, and attaches the reservation to its results.
-    async fn write_reserved(&self, encoded: Bytes, received_at: Instant, reservation: Charge) -> ProposalResult {
+    async fn write_reserved(
+        &self,
+        encoded: Bytes,
+        received_at: Option<Instant>,
+        reservation: Charge,
+    ) -> ProposalResult {
         // If this future is dropped, the log drops the results as soon as they are built.
         let mut applied = self.log.write_received_at(encoded, received_at).await?;
         results::attach(reservation, &mut applied.output);

@@ -18,7 +18,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper::{Method, Response, StatusCode};
 use hyper_util::rt::TokioIo;
-use raftkv_base::WRITE_AGE_MAX;
+use raftkv_base::PROCESS_PAUSE_MAX;
 use raftkv_cluster::MemberId;
 use raftkv_net::{Account, Connection, Port};
 use tokio::time::{Instant, sleep_until, timeout};
@@ -362,8 +362,8 @@ pub async fn read_frames(
         // A peer sends keep-alives, so either this process was paused, or the link has held the
         // bytes back. They may be forwarded writes that their clients have retried long ago.
         let now = Instant::now();
-        if now - last_read > WRITE_AGE_MAX {
-            return format!("closed the raft stream after a pause of more than {} s", WRITE_AGE_MAX.as_secs());
+        if now - last_read > PROCESS_PAUSE_MAX {
+            return format!("closed the raft stream after a pause of more than {} s", PROCESS_PAUSE_MAX.as_secs());
         }
 
         let is_partial_record = chunk.is_empty();

@@ -131,7 +131,7 @@ async fn write_keeps_its_age_in_each_proposal() {
             let serving = member.serve(&mut write, |_, request| held = Some(request));
             timeout(Duration::from_secs(20), serving).await.expect_err("the write waits for its commit");
             let request = held.expect("the service has proposed the write");
-            assert!(matches!(request, Request::Write { received_at, .. } if received_at == began), "{proposal}");
+            assert!(matches!(request, Request::Write { received_at, .. } if received_at == Some(began)), "{proposal}");
             member.commit(request);
         }
     }
