@@ -4,11 +4,13 @@ use std::env;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustls::client::WebPkiServerVerifier;
-use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{WantsClientCert, WebPkiServerVerifier};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::sign::SingleCertAndKey;
-use rustls::{CertificateError, ClientConfig, OtherError, RootCertStore};
+use rustls::{
+    CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, OtherError, RootCertStore, SignatureScheme,
+};
 
 #[cfg(feature = "secret")]
 use crate::authority::{CaKind, ROOT};
@@ -60,7 +62,20 @@ impl ClientSettings {
         let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
         let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider()).build();
         let verifier = ServerVerifier(verifier.map_err(|_| Error::NoAuthority)?);
-        let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
+        self.add_identity(builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier)))
+    }
+
+    /// Like [`ClientSettings::config`], but accepts any server certificate.
+    ///
+    /// This is only for a health check on the member's own machine, which sends no password and
+    /// reads no data. Such a check may not know the server's CA, or any name in its certificate.
+    #[doc(hidden)]
+    pub fn health_check_config(&self) -> Result<ClientConfig, Error> {
+        let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
+        self.add_identity(builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyServer)))
+    }
+
+    fn add_identity(&self, builder: ConfigBuilder<ClientConfig, WantsClientCert>) -> Result<ClientConfig, Error> {
         let identity = match (&self.identity, &self.secrets) {
             (Some(files), _) => files.read()?,
             #[cfg(feature = "secret")]
@@ -98,6 +113,45 @@ impl ServerCertVerifier for ServerVerifier {
 
     // The remaining methods forward to `self.0`.
     delegate_signatures!(0);
+}
+
+/// Accepts every server.
+#[derive(Debug)]
+struct AnyServer;
+
+impl ServerCertVerifier for AnyServer {
+    fn verify_server_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        provider().signature_verification_algorithms.supported_schemes()
+    }
 }
 
 /// Reads the CAs in `SSL_CERT_FILE` or in the system's bundle.

@@ -105,9 +105,20 @@ impl Client {
         Client::build(endpoints, tls)
     }
 
+    /// Returns a client for the health check of a member on this machine. It does not verify the
+    /// member's certificate.
+    #[doc(hidden)]
+    pub fn for_health_check(address: &str, tls: &ClientSettings) -> Result<Self, Error> {
+        Ok(Client::with_config(parse_endpoints(address, "https")?, Some(tls.health_check_config()?)))
+    }
+
     fn build(endpoints: Vec<String>, tls: &ClientSettings) -> Result<Self, Error> {
         let tls = if is_https(&endpoints[0]) { Some(tls.config()?) } else { None };
-        Ok(Client {
+        Ok(Client::with_config(endpoints, tls))
+    }
+
+    fn with_config(endpoints: Vec<String>, tls: Option<ClientConfig>) -> Self {
+        Client {
             pool: Pool::new(tls),
             credentials: None,
             endpoints: endpoints.into(),
@@ -115,7 +126,7 @@ impl Client {
             contact: Arc::default(),
             timeout: Duration::from_secs(10),
             on_retry: RetryCallback(Arc::new(|_| {})),
-        })
+        }
     }
 
     /// Sends these credentials with each request. `http://` does not encrypt them.

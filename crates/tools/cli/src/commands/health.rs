@@ -10,7 +10,6 @@ use serde_json::json;
 use super::{ClientCommand, CommandError, Printer, Result};
 use crate::client::DEFAULT_ENDPOINT;
 use crate::endpoints::reason;
-use crate::error::warn;
 use crate::etcd::container::EtcdProcess;
 
 /// The timeout without `--timeout`. It is short, because a running member responds within 1 s, even
@@ -26,9 +25,9 @@ const TIMEOUT_DEFAULT: Duration = Duration::from_secs(3);
 pub struct Health {
     /// Act as the health check of a container: if its member runs as etcd, check that member
     ///
-    /// The check then uses the member's first http:// client URL. If there is none, it succeeds
-    /// without a request, because it has no certificate. The flag has no effect with other endpoints
-    /// than the default.
+    /// The check then uses the member's first http:// client URL, or else its metrics URL. Without
+    /// either, it connects with TLS and the member's own certificate. The flag has no effect with
+    /// other endpoints than the default.
     #[arg(long)]
     container: bool,
 
@@ -47,13 +46,7 @@ impl ClientCommand for Health {
             && matches!(client.endpoints(), [only] if only.ends_with(DEFAULT_ENDPOINT))
             && let Some(member) = EtcdProcess::in_this_container()
         {
-            // A secret turns TLS on for this client, and for the member's http:// URLs.
-            let has_tls = client.endpoints()[0].starts_with("https://");
-            let Some(url) = member.plain_url().filter(|_| !has_tls) else {
-                warn("not checked: the member runs as etcd with TLS; set RAFTKV_ENDPOINTS and a certificate");
-                return Ok(());
-            };
-            client = Client::new(&url)?;
+            client = member.client()?;
         }
         if !self.has_set_timeout {
             client = client.timeout(TIMEOUT_DEFAULT);

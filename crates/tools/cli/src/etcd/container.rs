@@ -6,15 +6,26 @@
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{env, fs};
+
+use raftkv_client::Client;
+use raftkv_config::sources::variable_for;
+use raftkv_tls::{ClientSettings, KeyFiles};
 
 use super::flags_in;
 use super::input::{self, EtcdInvocation, Values};
 use super::translate::client_urls;
+use super::urls::Url;
+use crate::error::{CommandError, Result};
+use crate::security::read_secrets;
 
 /// The settings of a running `raftkv etcd`.
-pub struct EtcdProcess(Values);
+pub struct EtcdProcess {
+    values: Values,
+    /// The member's working directory, for its relative paths.
+    directory: PathBuf,
+}
 
 impl EtcdProcess {
     /// Searches the processes in this cgroup for the member. The member is not PID 1 if the
@@ -32,15 +43,39 @@ impl EtcdProcess {
         let words = command_line.strip_suffix(b"\0")?.split(|byte| *byte == 0);
         let words = Vec::from_iter(words.map(|word| OsStr::from_bytes(word).to_owned()));
         let flags = Vec::from_iter(flags_in(&words)?.iter().map(|flag| flag.to_string_lossy().into_owned()));
+        // Only the member's user may read this link. A health check normally starts there anyway.
+        let directory = fs::read_link(process.join("cwd")).unwrap_or_default();
         match input::read(&flags, &env::vars_os().collect(), &mut Vec::new()).ok()? {
-            EtcdInvocation::Serve(values) => Some(EtcdProcess(values)),
+            EtcdInvocation::Serve(values) => Some(EtcdProcess { values, directory }),
             EtcdInvocation::Help | EtcdInvocation::Version => None,
         }
     }
 
-    /// Returns the first client URL without TLS, as a client on this machine would dial it.
-    pub fn plain_url(&self) -> Option<String> {
-        let url = client_urls(&self.0).ok()?.into_iter().find(|url| !url.is_https)?;
-        Some(format!("http://{}", url.dialed().listen_address()))
+    /// Returns a client for the member's `/readyz`.
+    ///
+    /// A port without TLS comes first, because a client port may not accept the member's own
+    /// certificate from a client. With kubeadm's flags, that port is the metrics port.
+    pub fn client(&self) -> Result<Client> {
+        let secret_file = env::var_os(variable_for("secret-file")).filter(|path| !path.is_empty());
+        let secrets = read_secrets(secret_file.map(|path| self.directory.join(path)).as_deref())?;
+        let clients = client_urls(&self.values).map_err(CommandError::Usage)?;
+        let metrics = Url::list(&self.values, "listen-metrics-urls").map_err(CommandError::Usage)?;
+        let address = |url: &Url| url.clone().dialed().listen_address();
+
+        // A secret turns TLS on for the member's http:// client URLs, too.
+        let plain_client = clients.iter().find(|url| !url.is_https && secrets.is_none());
+        if let Some(url) = plain_client.or(metrics.first()) {
+            return Ok(Client::new(&address(url))?);
+        }
+        let url = clients.iter().find(|url| url.is_https).unwrap_or(&clients[0]);
+        let identity = self.client_certificate().filter(|_| url.is_https);
+        Ok(Client::for_health_check(&address(url), &ClientSettings { secrets, identity, ca: None })?)
+    }
+
+    /// Returns the member's own certificate, if the member requires one from its clients.
+    fn client_certificate(&self) -> Option<KeyFiles> {
+        self.values.get("trusted-ca-file")?;
+        let path = |name| Some(self.directory.join(self.values.text(name)?));
+        Some(KeyFiles { certificate: path("cert-file")?, key: path("key-file")? })
     }
 }
