@@ -76,7 +76,8 @@ check_go_example() {
 check_complaints() {
     go build -C "$repository/tests/compatibility/clientv3" -o "$RAFTKV_TOOLS/go/" ./complaints
     build_etcd
-    reproduce_complaints etcd affected "$RAFTKV_TOOLS/go/etcd"
+    reproduce_complaints etcd affected "$RAFTKV_TOOLS/go/etcd" --auto-compaction-retention 10s
+    # raftkv needs no flag, because it limits the history by size.
     reproduce_complaints raftkv unaffected raftkv etcd
 }
 
@@ -84,7 +85,7 @@ check_complaints() {
 reproduce_complaints() {
     echo "$1:"
     start "$1" "${@:3}" --data-dir "$1.data" --listen-client-urls "$etcd_url" --advertise-client-urls "$etcd_url" \
-        --listen-peer-urls http://127.0.0.1:17380 --auto-compaction-retention 10s --auth-token-ttl 35
+        --listen-peer-urls http://127.0.0.1:17380 --auth-token-ttl 35
     wait_until grep -q "ready to serve client requests" "$1.log"
     complaints "$etcd_url" "$2"
     stop "$1"

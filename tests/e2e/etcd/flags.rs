@@ -192,6 +192,37 @@ fn certificate_logs_in_only_with_client_cert_auth() {
     assert_eq!(addresses.read_with_certificate(), 200);
 }
 
+/// Only root may compact, so the leader must do that in root's name.
+#[test]
+fn auto_compaction_hides_a_deleted_value() {
+    let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
+    let flags = format!(
+        "--listen-client-urls http://127.0.0.1:{port} --listen-peer-urls http://localhost:0 --bcrypt-cost 4 \
+         --auto-compaction-retention 1s"
+    );
+    let _member = start(dir.path(), "a", &flags);
+    wait_ready(port);
+    let client = |line: &str| {
+        let mut client = raftkv(&Vec::from_iter(line.split(' ')));
+        client.env("RAFTKV_ENDPOINTS", format!("127.0.0.1:{port}"));
+        client.envs([("RAFTKV_NEW_PASSWORD", "correct horse"), ("RAFTKV_PASSWORD", "correct horse")]);
+        client
+    };
+    for line in [
+        "user add root",
+        "user grant root root",
+        "auth enable",
+        "put password private --user root",
+        "del password --user root",
+    ] {
+        stdout_of(&mut client(line));
+    }
+    wait_for("the put at revision 2 is compacted", || {
+        let output = client("export --at 2 --user root").output().unwrap();
+        String::from_utf8(output.stderr).unwrap().contains("compacted").then_some(())
+    });
+}
+
 #[test]
 fn tls_version_and_cipher_suites_are_enforced() {
     use rustls::CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384 as AES_256;

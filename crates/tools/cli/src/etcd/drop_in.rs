@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use raftkv_config::{Config, DeferredLogLine, DropIn};
 use raftkv_store::state::TOKEN_TTL_MILLIS;
-use raftkv_store::{Hasher, LoginPolicy, TokenTtl};
+use raftkv_store::{AutoCompaction, Hasher, LoginPolicy, TokenTtl};
 
 use super::input::{SettingValue, Values};
 
@@ -27,6 +27,31 @@ pub fn settings(values: &Values, config: &Config, notices: &mut Vec<DeferredLogL
     let verifies_peer_address =
         config.tls.peer_tls_cert.is_some() && values.enabled("peer-skip-client-san-verification").is_none();
     Ok(DropIn { logins, verifies_peer_address, peer_source: peer_source(values, config) })
+}
+
+/// Reads `--auto-compaction-retention`. As in etcd, 0 turns the compaction off, and a plain number
+/// means hours in the mode `periodic`.
+pub fn auto_compaction(values: &Values, notices: &mut Vec<DeferredLogLine>) -> Result<Option<AutoCompaction>, String> {
+    let counts_revisions = match values.get("auto-compaction-mode") {
+        Some(mode) if mode.text == "revision" => true,
+        Some(mode) if mode.text != "periodic" => return Err(mode.invalid("use periodic or revision")),
+        _ => false,
+    };
+    let Some(retention) = values.get("auto-compaction-retention") else { return Ok(None) };
+    let compaction = match (retention.text.parse::<u64>(), raftkv_store::duration::parse(&retention.text)) {
+        (Ok(0), _) | (_, Some(Duration::ZERO)) => return Ok(None),
+        (Ok(count), _) if counts_revisions => AutoCompaction::Revisions(count),
+        (Ok(hours), _) => AutoCompaction::Periodic(Duration::from_secs(hours.saturating_mul(3600))),
+        // etcd starts with this mistake, and keeps one revision per nanosecond.
+        (_, Some(_)) if counts_revisions => {
+            let advice = "ignoring it; use a number of revisions, or --auto-compaction-mode periodic";
+            notices.push(DeferredLogLine::Warning(retention.invalid(advice)));
+            return Ok(None);
+        }
+        (_, Some(period)) => AutoCompaction::Periodic(period),
+        (_, None) => return Err(retention.invalid("use a duration like 30m, or a number of hours or revisions")),
+    };
+    Ok(Some(compaction))
 }
 
 fn hasher(values: &Values, notices: &mut Vec<DeferredLogLine>) -> Result<Hasher, String> {

@@ -21,6 +21,7 @@ use std::path::Path;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Args, Command, FromArgMatches};
+use raftkv_base::message::quote;
 use raftkv_config::sources::Variables;
 use raftkv_config::{Config, DeferredLogLine, sources};
 
@@ -76,12 +77,20 @@ impl Etcd {
         let flags = translate::flags(&values, variables, &mut notices)?;
         let mut config = parse_native(&flags, variables, &mut notices)?;
         config.etcd.drop_in = Some(drop_in::settings(&values, &config, &mut notices)?);
+        config.etcd.auto_compaction = drop_in::auto_compaction(&values, &mut notices)?;
         config.etcd.etcd_version = version(variables).to_owned();
         translate::check_tls(&values, &config)?;
         translate::limit_quota(&values, &mut config, &mut notices)?;
-        notices.push(DeferredLogLine::Info(format!("translated etcd's settings to: raftkv {}", flags.join(" "))));
+        let quoted = Vec::from_iter(flags.iter().map(|flag| quote_value(flag))).join(" ");
+        notices.push(DeferredLogLine::Info(format!("translated etcd's settings to: raftkv {quoted}")));
         Ok(EtcdOutcome::Serve(Box::new(config), notices))
     }
+}
+
+/// Quotes the value of `--name=value` for a shell.
+fn quote_value(flag: &str) -> String {
+    let (name, value) = flag.split_once('=').expect("each translated flag has a value");
+    format!("{name}={}", quote(value))
 }
 
 /// Reports the settings that are ignored, and fails with all that are rejected.

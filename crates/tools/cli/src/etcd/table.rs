@@ -106,10 +106,10 @@ pub const SETTINGS: &[EtcdSetting] = &[
     ignore("snapshot-catchup-entries", OWN_RETENTION),
     ignore("snapshot-catch-up-entries", OWN_RETENTION),
     ignore("unsafe-no-fsync", "writes are always synced").boolean(),
-    ignore("auto-compaction-mode", HISTORY),
-    ignore("auto-compaction-retention", HISTORY),
-    ignore("compaction-batch-limit", HISTORY),
-    ignore("compaction-sleep-interval", HISTORY),
+    translate("auto-compaction-mode", "as in etcd"),
+    translate("auto-compaction-retention", "as in etcd, but RAFTKV_HISTORY_BYTES also limits the history"),
+    ignore("compaction-batch-limit", COMPACTION),
+    ignore("compaction-sleep-interval", COMPACTION),
     ignore("backend-batch-interval", NO_BBOLT),
     ignore("backend-batch-limit", NO_BBOLT),
     ignore("backend-bbolt-freelist-type", NO_BBOLT),
@@ -160,7 +160,7 @@ const AUTO_TLS: &str = "remove it, and use certificate files or RAFTKV_SECRET_FI
 const PEER_NAMES: &str = "remove it; a peer's certificate must name a member's host, or a name in RAFTKV_PEER_TLS_NAME";
 const ONE_PEER_CERTIFICATE: &str = "remove it, and use one --peer-cert-file for both server and client authentication";
 const OWN_RETENTION: &str = "raftkv deletes old WAL and snapshot files automatically";
-const HISTORY: &str = "raftkv compacts automatically, by size; see RAFTKV_HISTORY_BYTES";
+const COMPACTION: &str = "raftkv compacts in memory, without batches";
 const NO_BBOLT: &str = "raftkv does not use bbolt";
 const INTEGRITY: &str = "members always check for corruption";
 const STDERR: &str = "the log goes to stderr";

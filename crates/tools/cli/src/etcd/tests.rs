@@ -2,7 +2,7 @@ use std::fs;
 use std::time::Duration;
 
 use raftkv_config::Join;
-use raftkv_store::{Hasher, LoginPolicy, TokenTtl};
+use raftkv_store::{AutoCompaction, Hasher, LoginPolicy, TokenTtl};
 
 use super::*;
 
@@ -27,6 +27,28 @@ fn start_with_file(line: &str, yaml: &str) -> Result<(Config, String), String> {
 }
 
 #[test]
+fn auto_compaction_has_the_syntax_of_etcd() {
+    let minutes = |count| Some(AutoCompaction::Periodic(Duration::from_mins(count)));
+    let read =
+        |mode, retention| start(&format!("--auto-compaction-mode={mode} --auto-compaction-retention={retention}"));
+    for (mode, retention, expected) in [
+        ("", "8", minutes(480)),
+        ("periodic", "1h30m0s", minutes(90)),
+        ("periodic", "0.5h", minutes(30)),
+        ("revision", "1000", Some(AutoCompaction::Revisions(1000))),
+        ("revision", "5m", None),
+        ("revision", "0", None),
+        ("periodic", "0s", None),
+        ("periodic", "", None),
+    ] {
+        assert_eq!(read(mode, retention).unwrap().0.etcd.auto_compaction, expected, "{mode} {retention}");
+    }
+    assert!(read("revision", "5m").unwrap().1.contains("use a number of revisions"));
+    assert!(read("daily", "1").unwrap_err().contains("use periodic or revision"));
+    assert!(read("periodic", "-1").unwrap_err().contains("use a duration like 30m"));
+}
+
+#[test]
 fn settings_become_the_flags_of_a_server() {
     for (line, expected) in [
         ("", "--name=default --data-dir=default.etcd --advertise-peer=http://localhost:2380 --listen=127.0.0.1:2379 "),
@@ -36,7 +58,7 @@ fn settings_become_the_flags_of_a_server() {
         ("RAFTKV_DATA_DIR=volume ETCD_DATA_DIR=own", "--data-dir=own"),
         (
             "--name=a --initial-cluster=b=http://b:1,a=http://a:2,a=http://a:1",
-            "--cluster=http://a:1+http://a:2,http://b:1 ",
+            "--cluster='http://a:1+http://a:2,http://b:1' ",
         ),
         ("--name=a --initial-cluster=default=http://localhost:2380", "a.etcd --advertise-peer=http://localhost:2380"),
         ("--initial-advertise-peer-urls=http://0.0.0.0:7", "--advertise-peer=http://localhost:7"),
@@ -45,7 +67,10 @@ fn settings_become_the_flags_of_a_server() {
             "peer=http://127.0.0.1:7",
         ),
         ("--advertise-client-urls=http://0.0.0.0:7,http://a:7", "--advertise-client=http://a:7 "),
-        ("--listen-client-urls=http://localhost:7,http://127.0.0.1:7,http://[::1]:7", "--listen=127.0.0.1:7,[::1]:7 "),
+        (
+            "--listen-client-urls=http://localhost:7,http://127.0.0.1:7,http://[::1]:7",
+            "--listen='127.0.0.1:7,[::1]:7' ",
+        ),
         (
             &format!("{HTTPS} --listen-client-http-urls=http://localhost:7"),
             "--listen=10.0.0.1:2379 --listen-plain=127.0.0.1:7",
