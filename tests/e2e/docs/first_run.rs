@@ -75,6 +75,27 @@ fn cluster_script_manages_a_member_of_the_procfile() {
     assert!(!checkout.run("curl -s http://127.0.0.1:12380/livez").status.success());
 }
 
+/// The data starts in `target/cluster`, where version 0.7 has left it.
+#[test]
+fn cluster_data_is_moved_and_survives_cargo_clean() {
+    if !require_shell_tools() {
+        return;
+    }
+    let checkout = Checkout::new(Shell::Bash);
+    checkout.must_run("scripts/cluster --dir target/cluster start; curl -sSf http://127.0.0.1:12380/k -XPUT -d v");
+    let procfile = read("Procfile");
+    let (_, member) = procfile.lines().next().unwrap().split_once(": ").unwrap();
+    let refusals = ["scripts/cluster start", member].map(|command| checkout.run(command));
+    let advice = String::from_utf8_lossy(&refusals[0].stderr);
+    checkout.must_run(&Vec::from_iter(advice.lines().filter(|line| line.starts_with("  "))).join("\n"));
+    for refusal in &refusals {
+        assert_eq!((refusal.status.code(), &refusal.stderr), (Some(1), &refusals[0].stderr));
+    }
+
+    checkout.must_run("rm -r target; scripts/cluster start");
+    assert_eq!(checkout.must_run("curl -sSf http://127.0.0.1:12380/k"), "v");
+}
+
 #[test]
 fn cluster_starts_behind_a_proxy_without_warnings() {
     if !require_shell_tools() {
@@ -86,7 +107,7 @@ fn cluster_starts_behind_a_proxy_without_warnings() {
     checkout.must_run(&format!("{script} start"));
     let status = checkout.must_run(&format!("{script} status"));
     assert!(!status.contains('?'), "{status}");
-    let logs = checkout.must_run("cat target/cluster/*.log");
+    let logs = checkout.must_run("cat raftkv-cluster/*.log");
     // Other tests may keep the disk busy.
     let is_warning = |line: &&str| line.contains(" WARN ") && !line.contains("disk");
     assert_eq!(Vec::from_iter(logs.lines().filter(is_warning)), [""; 0]);

@@ -113,7 +113,7 @@ fn cluster_script_starts_kills_and_restarts_nodes() {
     run("scripts/cluster start");
     assert_eq!(run("curl -sSf http://127.0.0.1:12380/my-key"), "bar");
     run("scripts/cluster clean");
-    assert!(!checkout.path("target/cluster").exists());
+    assert!(!checkout.path("raftkv-cluster").exists());
     let usage = checkout.run("scripts/cluster kill");
     assert_eq!(usage.status.code(), Some(2), "{usage:?}");
 }
