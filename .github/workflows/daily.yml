@@ -240,6 +240,7 @@ jobs:
           image=$(sed -n 's/^ *image: //p' compose.yaml)
           docker build --file Dockerfile --tag "$image" ../..
           echo "RAFTKV_SECRET=$(docker run --rm "$image" secret new)" >raftkv.env
+          docker volume create raftkv-backups
           docker compose up --wait
           docker exec raftkv-kv1 /raftkv put greeting hello
           test "$(docker exec raftkv-kv3 /raftkv get greeting)" = hello

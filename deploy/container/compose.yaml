@@ -43,4 +43,6 @@ volumes:
   kv1: {name: raftkv-kv1}
   kv2: {name: raftkv-kv2}
   kv3: {name: raftkv-kv3}
-  backups: {name: raftkv-backups}
+  # `down --volumes` does not delete an external volume. Create it once:
+  #   docker volume create raftkv-backups
+  backups: {name: raftkv-backups, external: true}
