@@ -8,6 +8,7 @@ mod demo;
 mod help;
 mod hints;
 mod lock;
+mod private_output;
 
 use std::io;
 use std::process::{Command, Output, Stdio};
