@@ -6,6 +6,7 @@ use std::path::{self, Path, PathBuf};
 use clap::Args;
 use raftkv_backup::member_directory::find_store;
 use raftkv_backup::{PartialFile, Recipients, etcd_snapshot, restore};
+use raftkv_base::message::quote;
 use raftkv_client::Client;
 use raftkv_store::backup::{PasswordHash, State};
 
@@ -105,7 +106,7 @@ impl EtcdExport {
 
     /// Returns the `etcdutl` command that restores the snapshot.
     fn restore_command(&self, state: &State) -> Result<String> {
-        let file = self.file.as_deref().unwrap_or(Path::new("FILE")).display();
+        let file = quote(self.file.as_deref().unwrap_or(Path::new("FILE")));
         let command = format!("etcdutl snapshot restore {file} --data-dir DIR");
         if self.keep_revision {
             return Ok(command);
