@@ -219,7 +219,7 @@ fn auto_compaction_hides_a_deleted_value() {
     }
     wait_for("the put at revision 2 is compacted", || {
         let output = client("export --at 2 --user root").output().unwrap();
-        String::from_utf8(output.stderr).unwrap().contains("compacted").then_some(())
+        String::from_utf8(output.stderr).unwrap().contains("starts at revision 3").then_some(())
     });
 }
 

@@ -439,7 +439,7 @@ mod tests {
         let (mut wal, _disk) = new_log(8 << 10, 0);
         wal.on_event(WalEvent::FreeSpace(FreeSpace::Full), &mut core).unwrap();
         let (reply, mut response) = oneshot::channel();
-        proposals.accept([&[0; 5000][..], b"free"].concat().into(), Instant::now(), reply, Tick(5));
+        proposals.accept([&[0; 5000][..], b"free"].concat().into(), None, reply, Tick(5));
         propose(&mut proposals, &mut core, &mut wal, Tick(0));
         assert_eq!(response.try_recv().unwrap(), Err(Failure::Rejected(Rejection::DiskFull { member: MemberId(1) })));
     }
@@ -451,7 +451,7 @@ mod tests {
         let (mut wal, _disk) = new_log(8 << 10, 0);
         let last = core.status().last;
         let (reply, _held) = oneshot::channel();
-        proposals.accept(vec![1].into(), Instant::now(), reply, Tick(5));
+        proposals.accept(vec![1].into(), None, reply, Tick(5));
         let _response = write(&mut proposals, 100);
         propose(&mut proposals, &mut core, &mut wal, Tick(0));
         assert_eq!((core.status().last, proposals.own.pending.waiting()), (last + 1, 1));
@@ -477,7 +477,7 @@ mod tests {
         let mut responses: Vec<_> = (0..WRITES_MAX).map(|_| write(&mut proposals, 1)).collect();
         assert_eq!(responses.pop().unwrap().try_recv().unwrap(), Err(Failure::Rejected(Rejection::Busy)));
         let (reply, _response) = oneshot::channel();
-        proposals.accept(Bytes::from_static(b"free"), Instant::now(), reply, Tick(5));
+        proposals.accept(Bytes::from_static(b"free"), None, reply, Tick(5));
         assert_eq!(proposals.own.len(), WRITES_MAX + 1, "another class still gets in");
     }
 
