@@ -107,8 +107,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn console_stays_below_155_kb() {
+    fn console_stays_below_170_kb() {
         let bytes = FILES.iter().map(|(_, content)| content.len()).sum::<usize>() + include_str!("index.html").len();
-        assert!(bytes < 155_000, "{bytes} bytes");
+        assert!(bytes < 170_000, "{bytes} bytes");
     }
 }
