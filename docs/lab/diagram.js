@@ -125,7 +125,8 @@ function drawPill(label, center) {
     'g.lab-pill',
     { style: `transform: ${translate(center)}` },
     h('rect', { x: -width / 2, y: -10, width, height: 20, rx: 10 }),
-    h('text', {}, label),
+    // The width is an estimate, so the text adapts to it in any font.
+    h('text', { textLength: width - 14, lengthAdjust: 'spacingAndGlyphs' }, label),
   );
 }
 
