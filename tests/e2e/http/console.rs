@@ -8,6 +8,7 @@ use tempfile::TempDir;
 
 use crate::harness::{Cluster, KillOnDrop, Node, command, free_port, raftkv, request, stdout_of, wait_for};
 use crate::requirements::{require_node_module, require_program};
+use crate::shell::Shell;
 
 pub fn require_browser() -> bool {
     require_program("chromium") && require_node_module("playwright-core") && require_node_module("axe-core")
@@ -35,16 +36,19 @@ fn run_story(name: &str, start: impl FnOnce() -> Cluster) {
     }
     let mut cluster = start();
     let members = Vec::from_iter(cluster.nodes.iter().map(Node::endpoint)).join(",");
-    run_in_browser(name, &members, |order| {
-        let (action, index) = order.split_once(' ').unwrap();
-        let index: usize = index.parse().unwrap();
-        match action {
-            "kill" => cluster.nodes[index].kill(),
-            "start" => cluster.nodes[index].start(),
-            "add" => drop(cluster.add_member(index, 4)),
-            _ => panic!("unknown order: {order}"),
-        }
-    });
+    run_in_browser(name, &members, |order| obey(&mut cluster, order));
+}
+
+fn obey(cluster: &mut Cluster, order: &str) {
+    let (action, argument) = order.split_once(' ').unwrap();
+    let index = || argument.parse::<usize>().unwrap();
+    match action {
+        "kill" => cluster.nodes[index()].kill(),
+        "start" => cluster.nodes[index()].start(),
+        "add" => drop(cluster.add_member(index(), 4)),
+        "raftkv" => drop(Shell::root(cluster).with("RAFTKV_NEW_PASSWORD", "password").must_run(argument)),
+        _ => panic!("unknown order: {order}"),
+    }
 }
 
 #[test]
@@ -60,6 +64,38 @@ fn offered_commands_write_a_key_and_add_members() {
 #[test]
 fn folders_leases_and_edits_are_visible() {
     run_story("overview", || Cluster::start(1));
+}
+
+#[test]
+fn edits_do_what_the_page_says() {
+    run_story("edits", || Cluster::start(1));
+}
+
+#[test]
+fn undo_restores_all_keys_or_says_why_not() {
+    run_story("undo", || {
+        let mut cluster = Cluster::with_flags(1, &["--history-bytes=32MiB"]);
+        cluster.start_all();
+        cluster
+    });
+}
+
+#[test]
+fn undo_survives_a_reload_and_a_lost_quorum() {
+    run_story("interrupted", || Cluster::start(3));
+}
+
+#[test]
+fn page_learns_its_user_from_the_server() {
+    if !require_browser() {
+        return;
+    }
+    let plain = format!("127.0.0.1:{}", free_port());
+    let mut cluster = Cluster::secured(3, &[]);
+    cluster.nodes[0].add_flag(&format!("--listen-plain={plain}"));
+    cluster.start_all();
+    let urls = format!("{},http://{plain}", cluster.nodes[0].endpoint());
+    run_in_browser("identity", &urls, |order| obey(&mut cluster, order));
 }
 
 #[test]

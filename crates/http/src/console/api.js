@@ -19,6 +19,9 @@ export const identify = (header) => (authorization = header);
 /** Sets the function to call after a 401. It resolves once the user has logged in. */
 export const onUnauthenticated = (ask) => (askForLogin = ask);
 
+/** Holds all requests until the user has logged in. */
+export const logInAgain = () => (pendingLogin ??= askForLogin().then(() => (pendingLogin = null)));
+
 /** A failed request. `status` is 0 without a response. `outcome` says whether a write was applied. */
 export class ApiError extends Error {
   constructor(status, { detail, outcome = 'unknown' }) {
@@ -27,19 +30,20 @@ export class ApiError extends Error {
   }
 }
 
-const noResponse = () => new ApiError(0, { detail: 'the member did not respond' });
+export const noResponse = () => new ApiError(0, { detail: 'the member did not respond' });
 
 /**
  * Returns the response if it is a success. A `signal` replaces the timeout. `login` holds the
  * headers of an attempt to log in. Such a request neither waits for a login nor asks for one.
  */
-export async function send(method, path, { query = {}, json, timeoutMs = TIMEOUT_MS, signal, login } = {}) {
+export async function send(method, path, options = {}) {
+  const { query = {}, json, accept = '*/*', timeoutMs = TIMEOUT_MS, signal, login } = options;
   if (!login) await pendingLogin;
   const credentials = login ?? (authorization ? { authorization } : {});
   const response = await fetch(path + toQuery(query), {
     method,
     // With this header, a 401 does not make the browser show its own password prompt.
-    headers: { 'x-requested-with': 'fetch', ...credentials },
+    headers: { 'x-requested-with': 'fetch', accept, ...credentials },
     body: JSON.stringify(json),
     signal: signal === undefined ? AbortSignal.timeout(timeoutMs) : signal,
   }).catch(() => {
@@ -47,8 +51,8 @@ export async function send(method, path, { query = {}, json, timeoutMs = TIMEOUT
   });
   if (response.ok) return response;
   if (response.status === 401 && !login) {
-    pendingLogin ??= askForLogin().then(() => (pendingLogin = null));
-    return send(method, path, { query, json, timeoutMs, signal });
+    logInAgain();
+    return send(method, path, options);
   }
   // Only the server itself can vouch that a write was not applied. A proxy's error has no outcome.
   const problem = await response.json().catch(() => null);
@@ -66,6 +70,21 @@ export async function text(method, path, options) {
 
 /** Like `send`, and returns the JSON of the response. */
 export const call = async (method, path, options) => parse((await text(method, path, options)) || 'null');
+
+/** Yields the JSON of each line of a response as it arrives. */
+export async function* jsonLines(response) {
+  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+  let rest = '';
+  for (;;) {
+    const { done, value } = await reader.read().catch(() => {
+      throw noResponse();
+    });
+    if (done) return;
+    const lines = (rest + value).split('\n');
+    rest = lines.pop();
+    yield* lines.map(parse);
+  }
+}
 
 /** Parses JSON. Lease IDs become strings, because they exceed the precision of a number. */
 export const parse = (json) => JSON.parse(json.replace(/"lease":(\d+)/g, '"lease":"$1"'));

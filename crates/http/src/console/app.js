@@ -7,18 +7,23 @@ import { sample } from './charts.js';
 import { clientsView } from './clients.js';
 import { clusterView } from './cluster.js';
 import { explainFaults } from './demo.js';
-import { button, confirm, fill, h, notice, patch, withCode } from './dom.js';
+import { button, confirm, fill, h, notice, patch } from './dom.js';
 import { editKeyView, hasUnsavedEdit, newKeyView } from './editor.js';
+import { list } from './format.js';
 import { keyView } from './key.js';
 import { keysView } from './keys.js';
 import { leasesView, leaseView } from './leases.js';
 import { askForLogin } from './login.js';
 import { maskView } from './mask.js';
 import { monitor, poll } from './monitor.js';
-import { loadPermissions, logOut, resume, session, takeLogoutWarning } from './session.js';
+import { logOut, refreshSession, resume, session, takeLogoutWarning } from './session.js';
+import { resumeUndo } from './undo.js';
 import { usersView } from './users.js';
 
 const RETRY_MS = 1000;
+const SESSION_POLL_MS = 2000;
+// The server does not say which it is, so that a stolen token reveals nothing about its user.
+const LOGIN_ENDED = 'Your login is no longer valid: it has expired, the password has changed, or the user was deleted.';
 
 // Each view has its tab, and a function from its parameters to its element. The function also gets
 // a signal that aborts when the user leaves.
@@ -78,7 +83,7 @@ function renderFrame() {
   patch(
     account,
     h(`span.connection.${connectionLevel()}`, {}, self?.name),
-    session.user && [h('span.muted', {}, session.user), button('Log out', logOut, 'small')],
+    session.user && [h('span.muted', {}, session.user), button('Log out', onLogOut, 'small')],
   );
   patch(banner, outageBanner());
 }
@@ -95,7 +100,7 @@ function demoOutage() {
   // The cluster view has the same text in its summary.
   if (view.querySelector('.health')) return null;
   const { summary, advice } = explainFaults(monitor);
-  return notice('error', h('strong', {}, summary), ' ', withCode(advice));
+  return notice('error', h('strong', {}, summary), ' ', advice);
 }
 
 const disconnected = () => outage('does not respond.', 'What you see is stale. Reconnecting…');
@@ -103,31 +108,44 @@ const disconnected = () => outage('does not respond.', 'What you see is stale. R
 const withoutQuorum = () =>
   outage(monitor.cluster.isIsolated ? 'cannot reach any other member.' : 'has no quorum.', 'The others may still be working.');
 
-/** Says what is wrong with this member, and links to the same view on the others. */
+/** Says what is wrong with this member, and points to the others. */
 function outage(problem, advice) {
   const { self, members = [] } = monitor.cluster ?? {};
-  const others = members
-    .filter((member) => member !== self && member.clientUrl)
-    .map(({ name, clientUrl }) => {
-      // Members advertise http:// even if their port also has TLS.
-      const scheme = clientUrl.startsWith('https:') ? 'https:' : location.protocol;
-      return h('a.button.small', { href: `${scheme}//${new URL(clientUrl).host}/${location.hash}` }, name);
-    });
+  const others = members.filter((member) => member !== self && member.clientUrl);
   return notice(
     'error',
     h(
       'div.row',
       {},
       h('span.grow', {}, h('strong', {}, `${self?.name ?? 'This member'} ${problem}`), ` ${advice}`),
-      others.length > 0 && ['Open another member:', others],
+      others.length > 0 &&
+        (canOpenClientUrls(self)
+          ? ['Open another member:', others.map(memberLink)]
+          : `Connect to another member as you did to this one: ${list(others.map(({ name }) => name))}.`),
     ),
   );
 }
 
-/** Without the permissions, the console offers everything but administration, and the server decides. */
-async function refreshPermissions() {
-  if (monitor.cluster && monitor.isConnected && !monitor.isStale)
-    await loadPermissions().catch((error) => console.warn(error));
+/**
+ * Returns whether a browser that has opened this page can open the advertised URLs, too. A page
+ * without TLS may have come through `--listen-plain` or a tunnel, while those URLs require TLS.
+ */
+function canOpenClientUrls({ clientUrl, hasSecret }) {
+  if (location.protocol === 'https:') return true;
+  return !hasSecret && URL.canParse(clientUrl) && new URL(clientUrl).port === location.port;
+}
+
+/** Links to the same view on another member. */
+function memberLink({ name, clientUrl }) {
+  // Members advertise http:// even if their port also has TLS.
+  const scheme = clientUrl.startsWith('https:') ? 'https:' : location.protocol;
+  return h('a.button.small', { href: `${scheme}//${new URL(clientUrl).host}/${location.hash}` }, name);
+}
+
+/** Refreshes the session once, and then keeps refreshing it, because an operator may change the roles. */
+async function followSession() {
+  await refreshSession();
+  setTimeout(followSession, SESSION_POLL_MS);
 }
 
 /** Hides the view during a login, so that an unsaved edit survives if the same user returns. */
@@ -141,8 +159,15 @@ async function logIn(reason) {
   fill(login);
   view.hidden = false;
   main.focus();
-  // No `await`: every request waits until this function has returned.
-  refreshPermissions();
+}
+
+const confirmDiscard = () => confirm('Discard your changes?', 'This edit is not saved.', 'Discard');
+
+async function onLogOut() {
+  if (hasUnsavedEdit() && !(await confirmDiscard())) return;
+  // Without a quorum, the attempt to revoke the token takes seconds.
+  fill(document.body, h('main', {}, h('p.empty', { role: 'status' }, 'Logging out…')));
+  await logOut();
 }
 
 async function onNavigation({ oldURL, newURL }) {
@@ -150,10 +175,9 @@ async function onNavigation({ oldURL, newURL }) {
     // The browser has already navigated, so the editor's URL returns until the user has decided.
     // After Back, replacing the URL would overwrite the previous page in the history.
     history.pushState(null, '', oldURL);
-    if (!(await confirm('Discard your changes?', 'This edit is not saved.', 'Discard'))) return;
+    if (!(await confirmDiscard())) return;
     history.replaceState(null, '', newURL);
   }
-  if (!session.isAdmin) await refreshPermissions();
   route();
   // Keyboard users continue in the new view, unless they are moving through the tabs.
   if (!nav.contains(document.activeElement)) main.focus({ preventScroll: true });
@@ -169,15 +193,16 @@ async function start() {
     return setTimeout(start, RETRY_MS);
   }
   fill(banner);
-  api.onUnauthenticated(() => logIn('Your session has expired, or authentication was turned on.'));
+  api.onUnauthenticated(() => logIn(session.hasLogin ? LOGIN_ENDED : 'This cluster now requires a login.'));
   if (!isLoggedIn) await logIn(takeLogoutWarning());
   monitor.addEventListener('update', renderFrame);
-  await Promise.all([poll(), sample()]);
-  await refreshPermissions();
-  monitor.addEventListener('change', refreshPermissions);
+  await Promise.all([poll(), sample(), followSession()]);
+  // The editor does not depend on the permissions.
+  session.addEventListener('change', () => hasUnsavedEdit() || route());
   addEventListener('beforeunload', (event) => hasUnsavedEdit() && !view.hidden && event.preventDefault());
   addEventListener('hashchange', onNavigation);
   route();
+  resumeUndo();
 }
 
 start();

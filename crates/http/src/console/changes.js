@@ -5,13 +5,13 @@
 
 import * as api from './api.js';
 import { fromField, toLabel, toLine } from './bytes.js';
-import { button, fill, h, notice, patch, showOutcome, table } from './dom.js';
-import { clock, count, integer } from './format.js';
+import { button, fill, h, keepFocus, notice, patch, table } from './dom.js';
+import { clock, count, dateTime, integer } from './format.js';
 import { masked } from './mask.js';
 import { monitor, read } from './monitor.js';
 import { link, prefixForm, readableKeys, staleNotice } from './paths.js';
 import { keyRange, may, prefixRange } from './session.js';
-import { undoRevision } from './undo.js';
+import { undoButton } from './undo.js';
 
 const PAGE_CHANGES = 100;
 const PAGE_REVISIONS = 30;
@@ -81,8 +81,8 @@ class Feed {
   }
 }
 
-/** Draws one change. Only the first row of a revision has the time, the user and the Undo button. */
-function row(change, isFirst, undo) {
+/** Draws one change. Only the first row of a revision has the time, the user and the Undo button for `scope`. */
+function row(change, isFirst, scope) {
   // Cut before decoding: a value can have megabytes. Base64 needs a multiple of four characters.
   for (const name of ['value', 'value_base64'].filter((name) => name in change)) {
     change[name] = change[name].slice(0, 2 * PREVIEW_BYTES);
@@ -92,13 +92,13 @@ function row(change, isFirst, undo) {
   return h(
     isFirst ? 'tr' : 'tr.continued',
     {},
-    h('td.muted', { title: change.time }, isFirst && clock(change.time)),
+    h('td.muted', { title: change.time }, isFirst && dateTime(change.time)),
     h('td', {}, isFirst && integer(change.revision)),
     h('td', {}, isFirst && change.user),
     h('td', {}, h(`span.badge.${change.type}`, {}, change.type)),
     h('td.mono', {}, h('a', { href: link('key', { key }) }, toLabel(key))),
     h('td.mono.muted', {}, value && masked(toLine(value.slice(0, PREVIEW_BYTES)) + (value.length > PREVIEW_BYTES ? '…' : ''))),
-    h('td', {}, isFirst && may('write', keyRange(key)) && button('Undo', () => undo(change.revision), 'small')),
+    h('td', {}, isFirst && may('write', keyRange(key)) && undoButton({ ...scope, revision: change.revision })),
   );
 }
 
@@ -120,15 +120,15 @@ async function readChanges(prefix, at) {
   }
 }
 
-/** Returns the `rows` of the revisions up to `at`, and the parameters of the `older` page if there is one. */
-async function revisionsPage({ prefix, at }, undo) {
+/** Returns the `rows` of the revisions up to `at`, and the parameters of the `older` page or the `oldest` moment. */
+async function revisionsPage({ prefix, at }, scope) {
   const page = await readChanges(prefix, at);
   const revisions = groupByRevision(page.changes);
   const shown = revisions.slice(0, PAGE_REVISIONS);
-  if (shown.length === 0) return { rows: [] };
+  if (shown.length === 0) return { rows: [], oldest: page.oldest };
 
   const rows = shown.flatMap(([revision, changes], position) => {
-    const first = changes.slice(0, REVISION_ROWS_MAX).map((change, index) => row(change, index === 0, undo));
+    const first = changes.slice(0, REVISION_ROWS_MAX).map((change, index) => row(change, index === 0, scope));
     const mayContinue = page.cursor && position === revisions.length - 1;
     if (first.length === changes.length && !mayContinue) return first;
     const total = integer(changes.length);
@@ -138,16 +138,27 @@ async function revisionsPage({ prefix, at }, undo) {
   });
   const [last] = shown.at(-1);
   const hasOlder = (page.cursor || shown.length < revisions.length) && last > page.oldest.revision;
-  return { rows, older: hasOlder && { at: last - 1 } };
+  return hasOlder ? { rows, older: { at: last - 1 } } : { rows, oldest: page.oldest };
 }
 
 /** Like `revisionsPage`, for the changes of one revision. */
-async function singleRevision({ prefix, revision, cursor }, undo) {
+async function singleRevision({ prefix, revision, cursor }, scope) {
   const page = await read('v1/history', { prefix, at: revision, cursor, limit: PAGE_CHANGES });
   const changes = page.changes.filter((change) => String(change.revision) === revision);
   const hasOlder = page.cursor && changes.length === page.changes.length;
-  const rows = changes.map((change, index) => row(change, index === 0, undo));
+  const rows = changes.map((change, index) => row(change, index === 0, scope));
   return { rows, older: hasOlder && { revision, cursor: page.cursor } };
+}
+
+function historyStart({ revision, time }) {
+  return h(
+    'p.muted.history-start',
+    {},
+    `The history begins after revision ${integer(revision)} (${dateTime(time)}). `,
+    'Earlier changes are compacted. To find or undo them in your backups, run ',
+    h('code', {}, 'raftkv history --from LOCATION'),
+    '.',
+  );
 }
 
 export function changesView(parameters, signal) {
@@ -165,7 +176,8 @@ export function changesView(parameters, signal) {
   const problem = h('div', { role: 'status' });
   const list = h('section.card.list');
   const toggle = button('Pause', () => (connection.signal.aborted ? resume() : pause()));
-  const outcome = h('div', { role: 'status' });
+  // A revision may also have changed keys that the feed does not show.
+  const scope = may('read', prefixRange('')) ? {} : { prefix };
   let connection;
   let shownVersion;
   let isLoading = false;
@@ -185,16 +197,6 @@ export function changesView(parameters, signal) {
     render();
   }
 
-  async function undo(revision) {
-    // The revision may also have changed keys that the feed does not show.
-    const scope = may('read', prefixRange('')) ? '' : prefix;
-    const message = await undoRevision(revision, scope).catch((error) => notice('error', error.message));
-    showOutcome(outcome, `Revision ${revision}`, message);
-    if (message) outcome.scrollIntoView({ block: 'nearest' });
-    // The list stands still while its button has the focus.
-    if (message && list.contains(document.activeElement)) document.activeElement.blur();
-  }
-
   function render() {
     // The member rejects polls only some seconds after it has lost its leader.
     const shown = monitor.isStale && feed.state === 'live' ? 'reconnecting' : feed.state;
@@ -203,11 +205,9 @@ export function changesView(parameters, signal) {
 
     // The list is out of date after each event, and after each reconnection.
     const version = `${feed.connections} ${feed.total}`;
-    // A link must not change its target while it has the focus.
-    const isBusy = isLoading || list.contains(document.activeElement);
     const isFirstLoad = shownVersion === undefined && feed.state !== 'stopped';
     const isOutdated = feed.state === 'live' && version !== shownVersion;
-    if ((isFirstLoad || isOutdated) && !isBusy) load(version);
+    if ((isFirstLoad || isOutdated) && !isLoading) load(version);
   }
 
   async function load(version) {
@@ -217,21 +217,22 @@ export function changesView(parameters, signal) {
     isLoading = false;
     if (!content) return;
     shownVersion = version;
-    patch(list, content);
+    await keepFocus(list, () => patch(list, content));
   }
 
   async function readPage() {
-    const { rows, older } = await (revision ? singleRevision : revisionsPage)(parameters, undo);
+    const { rows, older, oldest } = await (revision ? singleRevision : revisionsPage)(parameters, scope);
     return [
       rows.length > 0
         ? table('table.changes', ['Time', 'Revision', 'User', 'Type', 'Key', 'Value', 'Action'], rows)
         : h('p.empty', {}, isLive ? 'Changes appear here as clients write.' : 'This page has no changes.'),
       older && h('div.row', {}, h('a.button.small', { href: link('changes', { prefix, ...older }) }, 'Older changes')),
+      oldest?.revision > 1 && historyStart(oldest),
     ];
   }
 
   const view = (...controls) =>
-    h('div.stack', {}, h('div.row', {}, heading, controls), h('div.row', {}, filter), problem, outcome, list);
+    h('div.stack', {}, h('div.row', {}, heading, controls), h('div.row', {}, filter), problem, list);
   if (!isLive) {
     readPage().then(
       (content) => fill(list, content),

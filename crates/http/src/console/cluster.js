@@ -4,7 +4,7 @@ import * as api from './api.js';
 import { charts, startTime } from './charts.js';
 import { describeVote, entryTable, explainFaults } from './demo.js';
 import { diagram, roleOf } from './diagram.js';
-import { button, confirm, download, facts, h, notice, patch, withCode } from './dom.js';
+import { button, confirm, download, facts, h, notice, patch, showMissed, singleClick, withCode } from './dom.js';
 import { clock, count, dateTime, duration, integer, size } from './format.js';
 import { describeVerdict } from './health.js';
 import { hints } from './hints.js';
@@ -14,18 +14,28 @@ import { monitor } from './monitor.js';
 import { session } from './session.js';
 import { settings } from './settings.js';
 
+/** Whether a backup download is running. It continues when the user leaves the view. */
+let isDownloading = false;
+
 export function clusterView(_parameters, signal) {
   const view = h('div.stack');
-  // The message about the last action in each card. `render` passes copies to `patch`, which moves
-  // the children out of the elements that it gets.
+  // The message about the last action in each card.
   const results = {};
   let version;
-  const reporter = (name) => (result) => {
-    results[name] = result;
+  const reporter = (subject) => (message) => {
+    if (signal.aborted) return message && showMissed(subject, message);
+    results[subject] = message;
     render();
   };
-  const reportTransfer = reporter('transfer');
-  const reportBackup = reporter('backup');
+  const reportTransfer = reporter('Leadership transfer');
+  const reportBackup = reporter('Backup');
+
+  function outcome(subject) {
+    // `patch` moves the children out of the elements that it gets, so it gets a copy.
+    const message = results[subject]?.cloneNode(true);
+    message?.append(' ', button('Dismiss', () => reporter(subject)(null), 'small'));
+    return h('div', { role: 'status' }, message);
+  }
 
   function render() {
     const { cluster } = monitor;
@@ -50,10 +60,10 @@ export function clusterView(_parameters, signal) {
           ),
           entryTable(cluster.members),
           legend(cluster),
-          h('div', { role: 'status' }, results.transfer?.cloneNode(true)),
+          outcome('Leadership transfer'),
         ),
         h('div.columns', {}, charts(cluster.self.name)),
-        h('div.columns', {}, timeline(), backup(cluster.status, results.backup?.cloneNode(true), reportBackup)),
+        h('div.columns', {}, timeline(), backup(cluster.status, outcome('Backup'), reportBackup)),
         memory(cluster),
         settings(cluster),
       ),
@@ -84,7 +94,7 @@ function health(cluster) {
     h(
       'div',
       { role: 'status' },
-      h('p.summary', {}, summary),
+      h('p.summary', {}, h('span', {}, withCode(summary))),
       advice && h('p.muted', {}, withCode(advice)),
       problems,
     ),
@@ -168,7 +178,7 @@ async function transfer({ id, name }, report) {
 }
 
 function timeline() {
-  const event = ({ time, level, text }) => h(`li.${level}`, {}, h('time', {}, clock(time)), h('span', {}, text));
+  const event = ({ time, level, text }) => h(`li.${level}`, {}, h('time', {}, clock(time)), h('span', {}, withCode(text)));
   return h(
     'section.card.wide',
     {},
@@ -177,7 +187,7 @@ function timeline() {
   );
 }
 
-function backup({ backup, cluster_id }, result, report) {
+function backup({ backup, cluster_id }, outcome, report) {
   const last = backup?.last;
   const age = last && Math.max(10, (Date.now() - Date.parse(last.time)) / 1000);
   return h(
@@ -203,8 +213,8 @@ function backup({ backup, cluster_id }, result, report) {
       backup?.log_lacks_space && notice('error', 'The data disk of this member is almost full, and backups share it.'),
       backup?.error && notice('error', `The last attempt failed: ${backup.error.message}`),
     ),
-    h('div.actions', {}, session.isAdmin && button('Download a backup', () => downloadBackup(cluster_id, report))),
-    h('div', { role: 'status' }, result),
+    h('div.actions', {}, session.isAdmin && downloadButton(cluster_id, report)),
+    outcome,
   );
 }
 
@@ -226,8 +236,14 @@ function coverage({ spans, gaps, damaged, damaged_files, other_histories, verify
   ];
 }
 
+function downloadButton(clusterId, report) {
+  const onclick = singleClick(() => downloadBackup(clusterId, report));
+  return h('button', { type: 'button', disabled: isDownloading, onclick }, isDownloading ? 'Downloading…' : 'Download a backup');
+}
+
 async function downloadBackup(clusterId, report) {
-  report(notice('ok', 'Downloading…'));
+  isDownloading = true;
+  report(null);
   try {
     const response = await api.send('GET', 'v1/backup', { signal: null });
     const file = await response.blob();
@@ -236,5 +252,7 @@ async function downloadBackup(clusterId, report) {
     report(notice('ok', `Downloaded ${size(file.size)} at revision ${revision}.`));
   } catch (error) {
     report(notice('error', `The download failed. ${error.message}`));
+  } finally {
+    isDownloading = false;
   }
 }

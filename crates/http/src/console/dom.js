@@ -59,23 +59,52 @@ function patchElement(old, element) {
   patch(old, ...element.childNodes);
 }
 
-/** Creates a message. `level` is ok, warning or error. */
-export const notice = (level, ...content) => h(`div.notice.${level}`, {}, content);
+/**
+ * Runs an `update` that may shift the rows in `parent`. The keyboard focus follows the link with the
+ * same target, or the button with the same `data-target`.
+ */
+export async function keepFocus(parent, update) {
+  const targetOf = (element) => element.href ?? element.dataset.target;
+  const focused = parent.querySelector(':is(a, [data-target]):focus');
+  const target = focused && targetOf(focused);
+  await update();
+  if (!focused) return;
+  const hasUserMovedOn = ![focused, document.body].includes(document.activeElement);
+  const isUnchanged = focused.isConnected && targetOf(focused) === target;
+  if (hasUserMovedOn || isUnchanged) return;
+  focused.blur();
+  const candidates = [...parent.querySelectorAll('a, [data-target]')];
+  candidates.find((element) => targetOf(element) === target)?.focus({ preventScroll: true });
+}
 
 /** Turns the parts of a text that are in backticks into code. */
-export const withCode = (text) => text.split('`').map((part, index) => (index % 2 ? h('code', {}, part) : part));
+export const withCode = (text) => text.split(/`([^`]+)`/).map((part, index) => (index % 2 ? h('code', {}, part) : part));
+
+/** Creates a message. `level` is ok, warning or error. Its strings may quote commands in backticks. */
+export const notice = (level, ...content) =>
+  h(`div.notice.${level}`, {}, content.map((part) => (typeof part === 'string' ? withCode(part) : part)));
 
 export const button = (label, onclick, style = 'plain') => h(`button.${style}`, { type: 'button', onclick }, label);
 
-/** Shows the outcome of a write in `parent`. If the user has left that view, it goes to the top of the page. */
-export function showOutcome(parent, subject, message) {
-  if (parent.isConnected || !message) return fill(parent, message);
+/** Returns a click handler that ignores the second click of a double click. */
+export const singleClick = (action) => (click) => click.detail > 1 || action();
+
+const missed = document.querySelector('#missed');
+
+/** Shows a message at the top of the page, in all views, until the user dismisses it. */
+export function showMissed(subject, message) {
   message.prepend(h('code', {}, subject), ': ');
   message.append(
     ' ',
     button('Dismiss', () => message.remove(), 'small'),
   );
-  document.querySelector('#missed').append(message);
+  missed.append(message);
+}
+
+/** Shows the outcome of a write in `parent`. If the user has left that view, it goes to the top of the page. */
+export function showOutcome(parent, subject, message) {
+  if (parent.isConnected || !message) fill(parent, message);
+  else showMissed(subject, message);
 }
 
 export const field = (label, control, hint) =>
@@ -122,12 +151,12 @@ export function confirm(title, text, action, style = 'danger') {
     'dialog',
     { 'aria-label': title },
     h('h2', {}, title),
-    h('p', {}, text),
+    h('div.question', {}, typeof text === 'string' ? withCode(text) : text),
     h(
       'div.actions',
       {},
       button('Cancel', () => dialog.close()),
-      button(action, () => dialog.close('yes'), style),
+      button(action, singleClick(() => dialog.close('yes')), style),
     ),
   );
   document.body.append(dialog);

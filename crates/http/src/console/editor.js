@@ -6,7 +6,7 @@
 import * as api from './api.js';
 import { fromField, fromHex, fromLabel, fromText, toHex, toLabel, toText } from './bytes.js';
 import { button, confirm, field, fill, form, h, notice, showOutcome } from './dom.js';
-import { compactJson, indentJson, integer, jsonError } from './format.js';
+import { compactJson, indentJson, integer, jsonError, unindentJson } from './format.js';
 import { masked, revealable } from './mask.js';
 import { read } from './monitor.js';
 import { breadcrumbs, link, parentOf, staleNotice } from './paths.js';
@@ -60,18 +60,30 @@ function editor(key, entry) {
   if (isBinary) value.value = toHex(entry.value);
   else value.value = isCompact ? indented : text;
   const isHex = h('input', { type: 'checkbox', checked: isBinary, oninput: convert });
-  const ttl = h('input', {
-    placeholder: entry && entry.lease !== '0' ? 'unchanged' : 'none',
-    pattern: '([0-9]+(ms|s|m|h|d))+',
-  });
+  const hasTtl = Boolean(entry) && entry.lease !== '0';
+  const ttl = h('input', { placeholder: hasTtl ? 'unchanged' : 'none', pattern: '([0-9]+(ms|s|m|h|d))+' });
+  const removesTtl = h('input', { type: 'checkbox', oninput: () => (ttl.disabled = removesTtl.checked) });
   const result = h('div.stack', { role: 'alert' });
 
   const syntax = h('div', { role: 'status' });
-  const inputs = () => JSON.stringify([name.value, toBytes(), ttl.value]);
+  const inputs = () => JSON.stringify([name.value, toBytes(), expiry()]);
   const initial = inputs();
+  /** The last write whose outcome is unknown. */
+  let unconfirmed;
+
+  /** Returns the fields of a put that give the key the TTL which the form shows. */
+  function expiry() {
+    if (removesTtl.checked) return {};
+    return ttl.value ? { ttl: ttl.value } : { keep_ttl: hasTtl };
+  }
+
+  /** Returns JSON on one line, even if it is invalid. Any other text stays as it is. */
+  function toOneLine(typed) {
+    return compactJson(typed) ?? (/^\s*[{[]/.test(typed) ? unindentJson(typed) : typed);
+  }
 
   function typedBytes() {
-    const typed = (isCompact && compactJson(value.value)) || value.value;
+    const typed = isCompact ? toOneLine(value.value) : value.value;
     return fromText(hasCrlf ? typed.replaceAll('\n', '\r\n') : typed);
   }
 
@@ -119,19 +131,16 @@ function editor(key, entry) {
     if (bytes === null) return fill(result, notice('error', 'Write two hex digits for each byte.'));
     const error = syntaxError();
     if (error && !(await confirm('Save invalid JSON?', error, 'Save anyway'))) return;
-    const dropsTtl = revision === 0 && entry && entry.lease !== '0' && !ttl.value;
+    const dropsTtl = revision === 0 && expiry().keep_ttl;
     const warning = 'The old key had a TTL or a lease. The new one will never expire, unless you enter a TTL.';
     if (dropsTtl && !(await confirm('Create it without a TTL?', warning, 'Create it'))) return;
-    const expiry = ttl.value ? { ttl: ttl.value } : { keep_ttl: true };
+    const attempt = { target, bytes, inputs: inputs() };
     fill(result);
     // Text that is typed during the write would be lost.
     const setReadOnly = (readOnly) => [name, value, ttl].forEach((input) => (input.readOnly = readOnly));
     setReadOnly(true);
     try {
-      const { succeeded, current } = await compareAndSet(target, revision, 'put', {
-        value_base64: btoa(bytes),
-        ...expiry,
-      });
+      const { succeeded, current } = await put(attempt, revision);
       if (!succeeded) {
         const overwrite = () => save(target, current?.mod_revision ?? 0);
         return showOutcome(result, toLabel(target), conflict(current, revision, bytes, overwrite));
@@ -140,6 +149,7 @@ function editor(key, entry) {
       // The user may have left while the write was waiting.
       if (result.isConnected) location.hash = link('key', { key: target });
     } catch (error) {
+      if (error.outcome !== 'not_applied') unconfirmed = attempt;
       showOutcome(
         result,
         toLabel(target),
@@ -148,6 +158,17 @@ function editor(key, entry) {
     } finally {
       setReadOnly(false);
     }
+  }
+
+  /** Like `compareAndSet`. An earlier attempt whose response was lost does not count as a conflict. */
+  async function put(attempt, revision) {
+    const fields = { value_base64: btoa(attempt.bytes), ...expiry() };
+    const outcome = await compareAndSet(attempt.target, revision, 'put', fields);
+    const { current } = outcome;
+    const isOwnWrite = current && unconfirmed?.target === attempt.target && unconfirmed.bytes === current.value;
+    if (!isOwnWrite) return outcome;
+    if (unconfirmed.inputs === attempt.inputs) return { succeeded: true };
+    return compareAndSet(attempt.target, current.mod_revision, 'put', fields);
   }
 
   const valueField = field('Value', value, isCompact && 'The JSON is indented for editing, and saved on one line again.');
@@ -159,6 +180,7 @@ function editor(key, entry) {
     syntax,
     h('label.row', {}, isHex, 'Edit as hex'),
     field('TTL', ttl, 'Deletes the key after this time, for example 30s or 1h30m.'),
+    hasTtl && h('label.row', {}, removesTtl, 'Never expire'),
     result,
     h(
       'div.actions',

@@ -19,12 +19,9 @@ export function describeVerdict({ summary, problems, slow_parts: slowParts }) {
 
 function describeProblem({ name, cause, action, link }) {
   return h(
-    'p',
+    'div.problem',
     {},
-    h('strong', { title: link }, name),
-    ' ',
-    withCode(sentence(cause)),
-    ' ',
-    h('span.muted', {}, withCode(sentence(action))),
+    h('p', {}, h('strong', { title: link }, name), ' ', withCode(sentence(cause))),
+    h('p.muted', {}, withCode(sentence(action))),
   );
 }

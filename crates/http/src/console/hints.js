@@ -53,7 +53,7 @@ function addMember(status, leaderId) {
     'The cluster then needs at least two running members.',
     hasSecret && 'The file `secret` must hold the cluster secret.',
     !hasSecret && usesTls && 'Add the `--tls-*` and `--peer-tls-*` flags for its certificates.',
-    !hasSecret && usesTls && remoteUrl && 'Run `raftkv member add` with its peer URL first.',
+    !hasSecret && (usesTls ? remoteUrl : session.user !== null) && 'Run `raftkv member add` with its peer URL first.',
     'In a source checkout, type `cargo run --` instead of `raftkv`.',
   ];
   return card(
@@ -68,6 +68,8 @@ function addMember(status, leaderId) {
 function localFlags({ members, cluster_id }, leader) {
   const portOf = (url) => Number(new URL(url).port);
   const used = new Set(members.flatMap(({ urls, client_urls }) => [...urls, ...client_urls]).map(portOf));
+  // The page may come from a port that no member advertises, such as that of `--listen-plain`.
+  used.add(portOf(location.href));
   function takePortAfter(url) {
     let port = Math.max(portOf(url), 1024);
     while (used.has(port)) port++;

@@ -1,16 +1,13 @@
 // The history of one key: who changed it and when, with a diff of each change.
 
-import { fromField, toHexDump, toLine, toText } from './bytes.js';
-import { diffLines } from './diff.js';
+import { fromField } from './bytes.js';
+import { diff } from './diff.js';
 import { button, fill, h, notice } from './dom.js';
-import { dateTime, indentJson, integer, size } from './format.js';
+import { dateTime, integer } from './format.js';
 import { revealable } from './mask.js';
 import { read } from './monitor.js';
 
 const PAGE_CHANGES = 20;
-// Browsers take seconds to lay out more.
-const COMPARED_BYTES_MAX = 64 * 1024;
-const LINE_TAGS = { '-': 'del', '+': 'ins', ' ': 'span' };
 
 /**
  * Returns the card's `element`, and `update`, which shows the newest changes. `revert` gets an earlier
@@ -72,24 +69,4 @@ function item(change, isNewest, revert) {
     h('span.muted', {}, `revision ${integer(change.revision)}`),
   );
   return h('li', {}, h('details', { open: isNewest }, summary, body));
-}
-
-function diff(before, after) {
-  const lines = diffLines(...[before, after].map((value) => (value === null ? null : toLines(value))));
-  const isCut = [before, after].some((value) => value?.length > COMPARED_BYTES_MAX);
-  return [
-    h(
-      'div.diff.mono',
-      { tabindex: 0, role: 'group', 'aria-label': 'Difference' },
-      lines.map(([sign, line]) => h(LINE_TAGS[sign], {}, `${sign} ${line}`)),
-    ),
-    isCut && h('p.muted', {}, `The comparison covers only the first ${size(COMPARED_BYTES_MAX)}.`),
-  ];
-}
-
-/** Returns a value as lines that compare well: indented JSON, text with visible control characters, or hex. */
-function toLines(value) {
-  const start = value.slice(0, COMPARED_BYTES_MAX);
-  if (toText(value) === null) return toHexDump(start);
-  return (start === value && indentJson(toText(value))) || start.split('\n').map(toLine).join('\n');
 }

@@ -2,7 +2,7 @@
 
 import * as api from './api.js';
 import { toArray, toLabel } from './bytes.js';
-import { button, confirm, download, facts, h, notice, patch, showOutcome } from './dom.js';
+import { button, confirm, download, facts, h, notice, patch, showOutcome, singleClick } from './dom.js';
 import { compareAndSet, toEntry } from './editor.js';
 import { integer, size } from './format.js';
 import { historyCard } from './history.js';
@@ -14,7 +14,7 @@ import { keyRange, may } from './session.js';
 import { deletedNotice } from './undo.js';
 import { fileName, valueCard } from './value.js';
 
-const changedNotice = () => notice('error', 'Not applied. The key has changed since you opened it.');
+const changedNotice = (...actions) => notice('error', 'Not applied. The key has changed since you opened it.', actions);
 
 export function keyView({ key, format }, signal) {
   if (!key) return keysView({}, signal);
@@ -49,19 +49,28 @@ export function keyView({ key, format }, signal) {
     await history.update();
   }
 
-  async function remove({ mod_revision }) {
-    if (!(await confirm('Delete this key?', h('code', {}, toLabel(key)), 'Delete key'))) return;
-    try {
-      const { succeeded, written } = await compareAndSet(key, mod_revision, 'delete');
-      showOutcome(result, toLabel(key), succeeded ? deletedNotice('Deleted.', { key }, written, load) : changedNotice());
-      load();
-    } catch (error) {
-      showOutcome(
-        result,
-        toLabel(key),
-        api.writeFailure(error, 'The key may still be deleted. It is safe to try again.'),
-      );
-    }
+  async function remove({ mod_revision, lease }) {
+    const limit = lease !== '0' && ' has a lease or a TTL, so an undo does not bring it back.';
+    if (!(await confirm('Delete this key?', [h('code', {}, toLabel(key)), limit], 'Delete key'))) return;
+    await reportDeletion(async () => {
+      const { succeeded, written, current } = await compareAndSet(key, mod_revision, 'delete');
+      if (succeeded) return deletedNotice('Deleted.', { key, revision: written });
+      // A compare-and-set never succeeds on a key that a client writes constantly.
+      return changedNotice(' ', current && button('Delete it anyway', singleClick(removeAnyVersion), 'danger'));
+    });
+  }
+
+  function removeAnyVersion() {
+    reportDeletion(async () => {
+      const { deleted, revision } = await api.call('DELETE', 'v1/kv', { query: { key } });
+      return deleted > 0 ? deletedNotice('Deleted.', { key, revision }) : notice('ok', 'The key no longer exists.');
+    });
+  }
+
+  async function reportDeletion(attempt) {
+    const failure = (error) => api.writeFailure(error, 'The key may still be deleted. It is safe to try again.');
+    showOutcome(result, toLabel(key), await attempt().catch(failure));
+    load();
   }
 
   /** Replaces the current `entry` with an earlier `version`. Either may be missing. */

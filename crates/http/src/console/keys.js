@@ -22,7 +22,7 @@ export function keysView(parameters, signal) {
   );
 
   async function deleteAll() {
-    showOutcome(result, toLabel(prefix), await deletePrefix(prefix, load));
+    showOutcome(result, toLabel(prefix), await deletePrefix(prefix));
     load();
   }
 
@@ -54,8 +54,9 @@ export function keysView(parameters, signal) {
 }
 
 /** Counts the keys, asks, and deletes them. Returns the message to show. */
-async function deletePrefix(prefix, onUndone) {
-  const text = ['This deletes every key that starts with ', h('code', {}, toLabel(prefix)), '.'];
+async function deletePrefix(prefix) {
+  const limit = 'An undo does not bring back keys with a lease or a TTL.';
+  const text = ['This deletes every key that starts with ', h('code', {}, toLabel(prefix)), `. ${limit}`];
   const countKeys = async () => (await api.call('GET', 'v1/kv', { query: { prefix, count_only: true } })).count;
   try {
     let found = await countKeys();
@@ -73,7 +74,7 @@ async function deletePrefix(prefix, onUndone) {
   try {
     const { deleted, revision } = await api.call('DELETE', 'v1/kv', { query: { prefix, if_reversible: true } });
     const text = `Deleted ${count(deleted, 'key')}.`;
-    return deleted > 0 ? deletedNotice(text, { prefix }, revision, onUndone) : notice('ok', text);
+    return deleted > 0 ? deletedNotice(text, { prefix, revision }) : notice('ok', text);
   } catch (error) {
     return error.status === 412 ? deletePermanently(prefix, error.message) : deletionFailure(error);
   }

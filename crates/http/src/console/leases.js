@@ -34,20 +34,23 @@ export async function readLease(id, query) {
 
 export function leasesView({ offset }, signal) {
   const body = h('div.stack');
-  const first = Math.max(0, Number(offset) || 0);
 
   async function load() {
     // The IDs stay strings, because they exceed the precision of a number. They are sorted, because
     // the server's order, by deadline, changes with each renewal.
     const ids = ((await api.text('GET', 'v1/leases')).match(/\d+/g) ?? []).sort();
+    // Leases may have ended since the link to this page was made.
+    const lastPage = Math.floor((ids.length - 1) / PAGE_LEASES) * PAGE_LEASES;
+    const first = Math.max(0, Math.min(Number(offset) || 0, lastPage));
     const page = ids.slice(first, first + PAGE_LEASES);
     const leases = (await Promise.all(page.map((id) => readLease(id)))).filter(Boolean);
+    const { locks } = await api.call('GET', 'v1/locks');
     const isPaged = page.length < ids.length;
     const range = `${integer(first + 1)}–${integer(first + page.length)} of ${integer(ids.length)}`;
     const to = (offset, label) => h('a.button.small', { href: link('leases', { offset }) }, label);
     patch(
       body,
-      await locksCard(leases, isPaged && 'of the leases on this page'),
+      await locksCard(locks.map((json) => fromField(json, 'name'))),
       h(
         'section.card.list',
         {},
@@ -99,7 +102,7 @@ export function leaseView({ id = '' }, signal) {
     patch(
       body,
       h('section.card', {}, facts({ TTL: timeLeft(lease), Keys: integer(lease.keys.length), Owner: lease.owner })),
-      await locksCard([lease]),
+      await locksCard(lockNames(lease)),
       h('section.card', {}, h('h2', {}, 'Keys'), keyLinks(lease.keys, KEYS_MAX)),
     );
   }
@@ -121,18 +124,18 @@ export function leaseView({ id = '' }, signal) {
 }
 
 /** A lease joins the queue of a lock with the key `NAME/<lease ID in hex>`. */
-async function locksCard(leases, note) {
-  const namesOf = ({ lease, keys }) => {
-    const suffix = `/${BigInt.asIntN(64, BigInt(lease)).toString(16)}`;
-    return keys.filter((key) => key.endsWith(suffix)).map((key) => key.slice(0, -suffix.length));
-  };
-  const names = [...new Set(leases.flatMap(namesOf))].sort();
+function lockNames({ lease, keys }) {
+  const suffix = `/${BigInt.asIntN(64, BigInt(lease)).toString(16)}`;
+  return keys.filter((key) => key.endsWith(suffix)).map((key) => key.slice(0, -suffix.length));
+}
+
+async function locksCard(names) {
   if (names.length === 0) return null;
-  const notes = [note, names.length > LOCKS_MAX && `the first ${LOCKS_MAX} of ${integer(names.length)}`];
+  const note = names.length > LOCKS_MAX && `the first ${LOCKS_MAX} of ${integer(names.length)}`;
   return h(
     'section.card.list',
     {},
-    h('div.row', {}, h('h2', {}, 'Locks', h('span.muted', {}, notes.filter(Boolean).join(', ')))),
+    h('div.row', {}, h('h2', {}, 'Locks', h('span.muted', {}, note))),
     table('table.locks.wraps', ['Name', 'Holder', 'Waiting'], await Promise.all(names.slice(0, LOCKS_MAX).map(lockRow))),
   );
 }

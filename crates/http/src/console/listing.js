@@ -18,7 +18,7 @@ export async function listing(parameters) {
   const delimiters = flat ? [] : delimitersAfter(prefix);
   const [folders, keys] = await Promise.all([
     !search && !flat && scan('prefixes', { prefix, delimiters, cursor: folders_cursor }),
-    scan('kvs', { prefix, delimiters, search, cursor, preview: true }),
+    scan('kvs', { prefix, delimiters, search: withinFolder(search, prefix), cursor, preview: true }),
   ]);
   const hasFolders = folders && (folders.entries.length > 0 || Boolean(folders.cursor || folders_cursor));
   const hasKeys = !hasFolders || keys.entries.length > 0 || Boolean(keys.cursor || cursor);
@@ -53,6 +53,12 @@ export async function listing(parameters) {
   ];
 }
 
+/** The server searches only the part of each name after the folder, but users also paste whole names. */
+function withinFolder(search, prefix) {
+  const folder = parentOf(prefix);
+  return search?.startsWith(folder) && search !== folder ? search.slice(folder.length) : search;
+}
+
 function emptyText({ cursor, search, prefix }) {
   if (cursor) return 'There are no more keys.';
   if (search) return 'No key name matches.';
@@ -77,9 +83,6 @@ async function scan(only, { cursor, ...query }) {
   }
 }
 
-// The URL of the page before each page that this tab has seen. The API only pages forward.
-const previous = new Map();
-
 /**
  * Says which entries a list shows, and links to its other pages. `stem` is the prefix of the list's URL
  * parameters: `folders_` selects `folders_cursor` and `folders_offset`.
@@ -89,8 +92,9 @@ function heading(title, page, parameters, stem, total) {
   const offset = Number(parameters[`${stem}offset`]) || 0;
   const to = (cursor, offset) => link('keys', { ...parameters, [`${stem}cursor`]: cursor, [`${stem}offset`]: offset });
   const end = offset + page.entries.length;
-  if (page.cursor) previous.set(to(page.cursor, end), to(cursor, offset));
-  const back = cursor && previous.get(to(cursor, offset));
+  // The API only pages forward, so the tab remembers the URL before each page, also across a reload.
+  if (page.cursor) sessionStorage.setItem(to(page.cursor, end), to(cursor, offset));
+  const back = cursor && sessionStorage.getItem(to(cursor, offset));
   const known = page.cursor ? total : end;
   const range = `${integer(offset + 1)}–${integer(end)}${known ? ` of ${integer(known)}` : ''}`;
   const isPartial = page.cursor && (parameters.search || page.entries.length < PAGE_ENTRIES);

@@ -47,6 +47,7 @@ const FILES: &[(&str, &str)] = files![
     "memory.js",
     "monitor.js",
     "paths.js",
+    "preview.js",
     "session.js",
     "settings.js",
     "style.css",

@@ -4,7 +4,7 @@
 // Views use `read` and `follow`, which adapt to a lost quorum or connection.
 
 import * as api from './api.js';
-import { fill, notice } from './dom.js';
+import { fill, keepFocus, notice } from './dom.js';
 import { dateTime } from './format.js';
 import { describeFinding } from './health.js';
 import { termAt } from './log.js';
@@ -87,25 +87,13 @@ export function follow(parent, load, signal, explainDenial) {
     isDue = true;
     wake();
   };
-  // An update may shift the rows, so the keyboard focus follows the link's target.
-  async function update() {
-    const focused = parent.querySelector('a:focus');
-    const target = focused?.href;
-    await load();
-    if (!focused) return;
-    const hasUserMovedOn = ![focused, document.body].includes(document.activeElement);
-    const isLinkUnchanged = focused.isConnected && focused.href === target;
-    if (hasUserMovedOn || isLinkUnchanged) return;
-    const links = [...parent.querySelectorAll('a')];
-    links.find(({ href }) => href === target)?.focus({ preventScroll: true });
-  }
   async function run() {
     while (!signal.aborted) {
       const started = performance.now();
       const isWanted = isDue || (monitor.isConnected && !document.hidden);
       isDue = false;
       try {
-        if (isWanted) await update();
+        if (isWanted) await keepFocus(parent, load);
       } catch (error) {
         if (!(error instanceof api.ApiError)) throw error;
         if (error.status === 403) return fill(parent, notice('error', explainDenial?.() ?? error.message));
@@ -142,11 +130,12 @@ function describe(status, verdict, positions) {
     return verdict.members.some((member) => member.id === id && member.health !== 'unreachable');
   }
 
-  const members = status.members.map(({ id, name, votes, client_urls }) => ({
+  const members = status.members.map(({ id, name, votes, client_urls, secrets }) => ({
     id,
     name: name || `member ${id}`,
     votes,
     clientUrl: client_urls?.[0],
+    hasSecret: secrets?.length > 0,
     position: positions[id],
     lastSeen: lastSeen.get(String(id)),
     isUp: isUp(id),

@@ -1,46 +1,46 @@
-// Who is logged in, and what that user may do. The server enforces the permissions. The console
-// reads them only to offer what will work.
+// Who is logged in, and what that user may do, as the server reports it. The server enforces the
+// permissions. The console reads them only to offer what will work.
 
 import * as api from './api.js';
 import { fromField, fromText } from './bytes.js';
 
 const STORAGE_KEY = 'raftkv.session';
 const WARNING_KEY = 'raftkv.logout-warning';
+const WHOAMI = 'v1/auth/whoami';
 
-export const session = {
-  /** The user's name, if there was a login with a password. */
+/** Dispatches `change` when the user or the user's permissions have changed. */
+export const session = Object.assign(new EventTarget(), {
+  /** The user's name, or null while authentication is off. */
   user: null,
-  isAdmin: true,
-  /** The user's permissions, or null if they are unlimited or unknown. */
+  isAdmin: false,
+  /** The user's permissions, or null if they are unlimited or not known yet. */
   permissions: null,
-};
+  /** Whether this tab has logged in, with a password or a certificate. */
+  hasLogin: false,
+});
 
 /** Continues the session of this tab. Returns false if the user must log in. */
 export async function resume() {
   const { enabled } = await api.call('GET', 'v1/auth', { query: { consistency: 'stale' } });
   if (!enabled) return true;
   const stored = JSON.parse(sessionStorage.getItem(STORAGE_KEY));
-  if (stored) begin(stored);
-  return stored !== null;
+  api.identify(stored?.authorization);
+  session.hasLogin = stored !== null;
+  return session.hasLogin;
 }
 
 export async function logIn(user, password) {
   try {
     const { token } = await api.call('POST', 'v1/auth/tokens', { json: { user, password }, login: {} });
-    remember({ user, authorization: `Bearer ${token}` });
+    await beginAndRemember({ authorization: `Bearer ${token}` });
   } catch (error) {
     if (error.status !== 503 && error.status !== 504) throw error;
     // A token needs a quorum, but a member can check a password alone. The password stays in memory.
-    const authorization = `Basic ${btoa(fromText(`${user}:${password}`))}`;
-    await api.send('GET', 'v1/positions', { login: { authorization } });
-    begin({ user, authorization });
+    await begin({ authorization: `Basic ${btoa(fromText(`${user}:${password}`))}` });
   }
 }
 
-export async function logInWithCertificate() {
-  await api.send('GET', 'v1/positions', { login: {} });
-  remember({});
-}
+export const logInWithCertificate = () => beginAndRemember({});
 
 /** Revokes the token, and reloads the page, which also drops all data that the user has seen. */
 export async function logOut() {
@@ -62,22 +62,35 @@ export function takeLogoutWarning() {
   return warning;
 }
 
-function remember(login) {
+async function beginAndRemember(login) {
+  await begin(login);
   sessionStorage.setItem(STORAGE_KEY, JSON.stringify(login));
-  begin(login);
 }
 
-function begin({ user = null, authorization = null }) {
-  api.identify(authorization);
-  Object.assign(session, { user, isAdmin: user === null, permissions: null });
+/** Checks the headers of a login, and uses them from now on. */
+async function begin(login) {
+  const whoami = await api.call('GET', WHOAMI, { login });
+  api.identify(login.authorization);
+  session.hasLogin = true;
+  update(whoami);
 }
 
-/** Reads the user's roles. This needs a quorum. */
-export async function loadPermissions() {
-  if (session.user === null) return;
-  const { users, roles } = await readOwnUser();
-  session.isAdmin = users[0].roles.includes('root');
-  session.permissions = session.isAdmin ? null : roles.flatMap((role) => role.permissions).map(toPermission);
+/** Asks the member who the user is. If the member cannot answer, the last answer stays. */
+export async function refreshSession() {
+  try {
+    update(await api.call('GET', WHOAMI));
+  } catch (error) {
+    if (!(error instanceof api.ApiError)) throw error;
+    // The user of a client certificate has been deleted. The banner reports all other failures.
+    if (error.status === 403) await api.logInAgain();
+  }
+}
+
+function update({ user = null, is_root: isAdmin, permissions }) {
+  const describe = () => JSON.stringify([session.user, session.isAdmin, session.permissions]);
+  const before = describe();
+  Object.assign(session, { user, isAdmin, permissions: isAdmin ? null : permissions.map(toPermission) });
+  if (describe() !== before) session.dispatchEvent(new Event('change'));
 }
 
 /** Returns the user and its roles, in the form of the lists of all users and roles. */

@@ -1,125 +1,162 @@
-// Puts back the keys that a delete has removed, or that one revision has changed.
+// Previews an undo, starts it, and reports its progress. `POST /v1/undo` decides which keys it writes.
 //
-// The history still has their values. A key that another client has created since stays as it is,
-// and so does a key that had a lease, because it may be a lock.
+// A *selection* is the part of that request's query which says what to undo: a `revision`, and a
+// `key` or a `prefix`. A tab runs one undo at a time, and reports it above all views.
 
 import * as api from './api.js';
-import { fromField, toLabel } from './bytes.js';
-import { button, confirm, fill, h, notice } from './dom.js';
-import { count } from './format.js';
+import { toLabel } from './bytes.js';
+import { button, confirm, fill, h, notice, patch } from './dom.js';
+import { count, integer } from './format.js';
+import { describeSkips, keyList, previewOf, total, writesOf } from './preview.js';
+import { session } from './session.js';
 
-// Each key takes two operations of a transaction's 128.
-const PAGE_KEYS = 64;
-const TXN_KEYS_MAX = 128;
+const STORAGE_KEY = 'raftkv.undo';
+const EXCLUDE_ALL = { exclude_changed: true, exclude_leased: true };
+const DRY_RUN_TIMEOUT_MS = 60_000;
 
-/** Reports a delete of `range` at `revision`, with a button to undo it. `onDone` runs after the undo. */
-export function deletedNotice(text, range, revision, onDone) {
-  const content = h('span', {}, `${text} `, button('Undo', undo, 'small'));
-  const element = notice('ok', content);
+const area = document.querySelector('#undo');
+/** `idle`, `previewing` or `running`. */
+let phase = 'idle';
 
-  async function undo() {
-    let restored = 0;
-    let leased = 0;
-    let recreated = 0;
-    fill(content, 'Restoring…');
-    try {
-      let cursor;
-      do {
-        const page = await api.call('GET', 'v1/kv', {
-          query: { ...range, revision: revision - 1, cursor, limit: PAGE_KEYS },
-        });
-        const plain = page.kvs.filter(({ lease }) => lease === '0');
-        const { results } = await api.call('POST', 'v1/txn', { json: { then: plain.map(putIfMissing) } });
-        for (const { txn } of results) {
-          if (txn.succeeded) restored++;
-          else recreated++;
-        }
-        leased += page.kvs.length - plain.length;
-        cursor = page.cursor;
-      } while (cursor);
-      element.className = `notice ${leased + recreated > 0 ? 'warning' : 'ok'}`;
-      fill(
-        content,
-        `Restored ${count(restored, 'key')}.`,
-        leased > 0 && ` Skipped ${count(leased, 'key')} with a lease or a TTL.`,
-        recreated > 0 && ` Skipped ${count(recreated, 'key')} that another write has created since.`,
-      );
-    } catch (error) {
-      element.className = 'notice error';
-      fill(content, `The undo stopped after ${count(restored, 'key')}. ${error.message} `, button('Retry', undo, 'small'));
-    }
-    onDone();
+function enter(next) {
+  phase = next;
+  for (const element of document.querySelectorAll('button.undo')) element.disabled = phase === 'running';
+}
+
+/** Creates a button that calls `action`, unless another undo is in progress. */
+function actionButton(label, { revision }, action) {
+  const onclick = () => phase === 'idle' && action();
+  return h('button.small.undo', { type: 'button', disabled: phase === 'running', 'data-target': revision, onclick }, label);
+}
+
+/** Creates a button that previews an undo, and runs it if the user confirms. */
+export const undoButton = (selection, label = 'Undo') => actionButton(label, selection, () => previewAndRun(selection));
+
+const dryRun = (selection) =>
+  api.call('POST', 'v1/undo', { query: { ...selection, ...EXCLUDE_ALL, dry_run: true }, timeoutMs: DRY_RUN_TIMEOUT_MS });
+
+/** Reports a deletion, and offers to bring back the keys that an undo would restore. */
+export async function deletedNotice(text, selection) {
+  const undo = actionButton('Undo', selection, () => {
+    undo.parentNode.remove();
+    run(selection, EXCLUDE_ALL);
+  });
+  try {
+    const plan = await dryRun(selection);
+    const skips = describeSkips('An undo skips', plan.excluded) + describeSkips('It cannot write', plan.blocked);
+    const canUndo = writesOf(plan) > 0 && total(plan.blocked) === 0;
+    return notice('ok', text, skips, ' ', canUndo && undo);
+  } catch (error) {
+    // After an outage, the undo may still work.
+    const isTemporary = error.status === 0 || error.status === 503;
+    return notice('ok', text, ' ', isTemporary ? undo : `The console cannot undo this. ${explain(error, selection)}`);
   }
-
-  return element;
 }
 
-function putIfMissing(entry) {
-  const [key_base64, value_base64] = ['key', 'value'].map((name) => btoa(fromField(entry, name)));
-  return { txn: { if: [{ key_base64, exists: false }], then: [{ put: { key_base64, value_base64 } }] } };
-}
-
-/** Undoes a revision under `prefix` after a preview, like `raftkv undo`. Resolves to a notice, or null. */
-export async function undoRevision(revision, prefix) {
-  const changes = await readRevision(revision, prefix);
-  const writes = changes.filter(({ skipped }) => !skipped);
-  const skips = changes.filter(({ skipped }) => skipped);
-  const lines = [...skips, ...writes].slice(0, TXN_KEYS_MAX).map(describe);
-  if (changes.length > lines.length) lines.push(`… and ${count(changes.length - lines.length, 'more key')}`);
-  const preview = h('span.undone.mono', { tabindex: 0 }, lines.join('\n'));
-  if (writes.length === 0) return notice('warning', 'Nothing was written.', preview);
-  const action = `Undo ${count(writes.length, 'key')}${skips.length > 0 ? `, exclude ${skips.length}` : ''}`;
-  const scope = prefix && ` under ${toLabel(prefix)}`;
-  if (!(await confirm(`Undo revision ${revision}${scope}?`, preview, action))) return null;
-
-  for (let done = 0; done < writes.length; done += TXN_KEYS_MAX) {
-    const batch = writes.slice(done, done + TXN_KEYS_MAX);
-    const json = { if: batch.map(isUnchanged), then: batch.map(inverse) };
-    const stopped = `The undo stopped after ${count(done, 'key')}. `;
-    try {
-      const { succeeded } = await api.call('POST', 'v1/txn', { json });
-      if (!succeeded) return notice('error', stopped, 'Another client has changed a key meanwhile. Try again.');
-    } catch (error) {
-      const failure = api.writeFailure(error, 'Check the newest changes.');
-      failure.prepend(stopped);
-      return failure;
-    }
+async function previewAndRun(selection) {
+  enter('previewing');
+  let exclusions;
+  try {
+    exclusions = await ask(selection, await dryRun(selection));
+  } catch (error) {
+    report(selection, notice('error', explain(error, selection), ' ', undoButton(selection, 'Retry')));
   }
-  return notice('ok', `Reverted ${count(writes.length, 'key')}.`);
+  enter('idle');
+  if (exclusions) await run(selection, exclusions);
 }
 
-/** Returns one change for each key of a revision. `skipped` says why it cannot be undone. */
-async function readRevision(revision, prefix) {
-  const newest = new Map();
-  const changes = new Map();
-  let cursor;
-  do {
-    const page = await api.call('GET', 'v1/history', { query: { prefix, since: revision - 1, cursor, limit: 10_000 } });
-    for (const change of page.changes) {
-      const key = fromField(change, 'key');
-      if (!newest.has(key)) newest.set(key, { revision: change.revision, type: change.type, lease: change.lease });
-      if (change.revision === revision) changes.set(key, { ...newest.get(key), key, prev: change.prev });
-    }
-    cursor = page.cursor;
-  } while (cursor);
-  for (const change of changes.values()) {
-    if (change.revision !== revision) change.skipped = 'it has changed again since';
-    else if ([change, change.prev].some(hasLease)) change.skipped = 'it has a lease or a TTL';
+/** Shows a plan. Returns the exclusions that the user has accepted, or null if the undo must not run. */
+async function ask(selection, plan) {
+  const writes = writesOf(plan);
+  if (total(plan.blocked) > 0) {
+    report(selection, notice('error', 'Nothing was written.', describeSkips('Cannot write', plan.blocked), keyList(plan)));
+    return null;
   }
-  return [...changes.values()].reverse();
+  if (writes === 0) {
+    sessionStorage.removeItem(STORAGE_KEY);
+    report(selection, resultNotice(plan));
+    return null;
+  }
+  const skips = total(plan.excluded);
+  const action = `Undo ${count(writes, 'key')}${skips > 0 ? `, exclude ${integer(skips)}` : ''}`;
+  if (!(await confirm(`Undo ${describe(selection)}?`, previewOf(plan, selection.revision), action))) return null;
+  return { exclude_changed: 'changed' in plan.excluded, exclude_leased: 'leased' in plan.excluded };
 }
 
-const hasLease = (version) => (version?.lease ?? '0') !== '0';
-
-const isUnchanged = ({ key, type, revision }) => ({ key_base64: btoa(key), mod_revision: type === 'put' ? revision : 0 });
-
-function inverse({ key, prev }) {
-  const key_base64 = btoa(key);
-  return prev ? { put: { key_base64, value_base64: btoa(fromField(prev, 'value')) } } : { delete: { key_base64 } };
+/** Follows the undo that this tab was running before a reload. Repeating its request is safe. */
+export function resumeUndo() {
+  const stored = JSON.parse(sessionStorage.getItem(STORAGE_KEY));
+  if (stored && stored.user === session.user) run(stored.selection, stored.exclusions, { isRepeat: true });
 }
 
-function describe({ key, type, prev, skipped }) {
-  if (skipped) return `skip ${toLabel(key)}: ${skipped}`;
-  if (!prev) return `delete ${toLabel(key)}`;
-  return `${type === 'put' ? 'update' : 'create'} ${toLabel(key)}`;
+async function run(selection, exclusions, { isRepeat = false } = {}) {
+  enter('running');
+  sessionStorage.setItem(STORAGE_KEY, JSON.stringify({ selection, exclusions, user: session.user }));
+  showProgress(selection);
+  area.scrollIntoView({ block: 'nearest' });
+  try {
+    const result = await send({ ...selection, ...exclusions }, (progress) => showProgress(selection, progress));
+    sessionStorage.removeItem(STORAGE_KEY);
+    report(selection, resultNotice(result));
+  } catch (error) {
+    // A reload also ends the request, with an unknown outcome. The next page needs the stored undo.
+    const isUnknown = isRepeat || error.outcome !== 'not_applied';
+    if (!isUnknown) sessionStorage.removeItem(STORAGE_KEY);
+    const outcome = isUnknown ? 'It may be incomplete. ' : 'Not applied. ';
+    report(selection, notice('error', outcome, explain(error, selection), ' ', undoButton(selection, 'Retry')));
+  }
+  enter('idle');
 }
+
+/** Runs an undo on the member, and returns its result. */
+async function send(query, onProgress) {
+  const response = await api.send('POST', 'v1/undo', { query, accept: 'application/x-ndjson', signal: null });
+  for await (const { progress, result, error } of api.jsonLines(response)) {
+    if (result) return result;
+    if (error) throw new api.ApiError(error.status, error);
+    if (progress) onProgress(progress);
+  }
+  throw api.noResponse();
+}
+
+function showProgress(selection, { done, total } = {}) {
+  const counts = total !== undefined && `${integer(done)} of ${count(total, 'key')}`;
+  const bar = h('progress', { value: done, max: total, 'aria-label': 'Progress' });
+  patch(area, notice('unknown', h('div.row', {}, h('span', {}, `Undoing ${describe(selection)}…`), bar, counts)));
+}
+
+/** The notice is green only if no key was left out. */
+function resultNotice(result) {
+  const verb = result.updated + result.deleted > 0 ? 'Reverted' : 'Restored';
+  const writes = writesOf(result);
+  const hasSkips = total(result.excluded) > 0;
+  return notice(
+    hasSkips ? 'warning' : 'ok',
+    writes > 0 && `${verb} ${count(writes, 'key')}.`,
+    result.already_undone > 0 && ` An earlier run has undone ${count(result.already_undone, 'key')}.`,
+    writes + result.already_undone === 0 && 'Nothing was written.',
+    describeSkips('Skipped', result.excluded),
+    hasSkips && keyList(result),
+  );
+}
+
+function report(selection, message) {
+  const dismiss = () => {
+    sessionStorage.removeItem(STORAGE_KEY);
+    fill(area);
+  };
+  const text = h('div.grow', {}, h('strong', {}, `Undo of ${describe(selection)}: `), [...message.childNodes]);
+  message.append(h('div.row', {}, text, button('Dismiss', dismiss, 'small')));
+  fill(area, message);
+  area.scrollIntoView({ block: 'nearest' });
+}
+
+const describe = ({ revision, prefix }) => `revision ${revision}${prefix ? ` under ${toLabel(prefix)}` : ''}`;
+
+function explain(error, { revision }) {
+  const advice = ` If you have backups, run \`raftkv undo ${revision} --from LOCATION\`.`;
+  return error.status === 410 ? error.message + advice : error.message;
+}
+
+// A success needs no further attention in the next view.
+addEventListener('hashchange', () => area.querySelector('.ok')?.remove());

@@ -9,7 +9,10 @@ const { chromium } = require('playwright-core');
 
 const members = process.env.MEMBERS.split(',');
 
-/** Has the cluster `kill` or `start` the member with this index, or `add` one. The demo takes its own commands. */
+/**
+ * Has the cluster `kill` or `start` the member with this index, or `add` one. `raftkv` runs a
+ * command line as root. The demo takes its own commands.
+ */
 async function order(action, index = 0) {
   console.log(`${action} ${index}`);
   await once(process.stdin, 'data');
@@ -21,6 +24,21 @@ async function request(method, path, body) {
   assert(response.ok, `${method} ${path}: ${response.status}`);
   return Buffer.from(await response.arrayBuffer());
 }
+
+/** Writes `length` keys with the same value, numbered from 100000. */
+async function fillPrefix(prefix, length, value) {
+  const batch = Math.min(100, Math.ceil(1e6 / value.length));
+  const requests = [];
+  for (let first = 0; first < length; first += batch) {
+    const put = (_, n) => ({ put: { key: `${prefix}${100_000 + first + n}`, value } });
+    const then = Array.from({ length: Math.min(batch, length - first) }, put);
+    requests.push(request('POST', '/v1/txn', JSON.stringify({ then })));
+    if (requests.length === 4) await Promise.all(requests.splice(0));
+  }
+  await Promise.all(requests);
+}
+
+const countKeys = async (prefix) => JSON.parse(await request('GET', `/v1/kv?prefix=${prefix}&count_only=true`)).count;
 
 /** Checks accessibility and the width of the page: on a desktop in light, and on a phone in dark. */
 async function checkView(page, name) {
@@ -44,14 +62,17 @@ async function checkView(page, name) {
   }
 }
 
-/** Runs a story. Any error in the browser's console fails it, unless it matches `expectedErrors`. */
-async function story(steps, expectedErrors) {
+/**
+ * Runs a story. Any error in the browser's console fails it, unless it matches `expectedErrors`.
+ * `options` are those of a Playwright context.
+ */
+async function story(steps, expectedErrors, options = {}) {
   const executablePath = execFileSync('sh', ['-c', 'command -v chromium'], { encoding: 'utf8' }).trim();
   const browser = await chromium.launch({
     executablePath,
     args: ['--no-proxy-server', '--host-resolver-rules=MAP * 127.0.0.1'],
   });
-  const page = await (await browser.newContext({ ignoreHTTPSErrors: true })).newPage();
+  const page = await (await browser.newContext({ ignoreHTTPSErrors: true, ...options })).newPage();
   page.setDefaultTimeout(60_000);
   const errors = [];
   page.on('console', (message) => ['error', 'warning'].includes(message.type()) && errors.push(message.text()));
@@ -81,4 +102,4 @@ async function story(steps, expectedErrors) {
   process.exit();
 }
 
-module.exports = { assert, members, order, request, story };
+module.exports = { assert, countKeys, fillPrefix, members, order, request, story };

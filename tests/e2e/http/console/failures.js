@@ -16,6 +16,19 @@ story(async ({ page, see, click, check }) => {
   const [download] = await Promise.all([page.waitForEvent('download'), click('Download a backup')]);
   assert.equal(fs.readFileSync(await download.path(), 'latin1').slice(0, 8), 'raftkvS\n');
 
+  // A double click starts one download. Its failure is reported in whichever view is open.
+  const downloads = [];
+  await page.route('**/v1/backup', (route) => downloads.push(route));
+  await page.getByRole('button', { name: 'Download a backup' }).dblclick();
+  await see('Downloading…');
+  await click('Leases');
+  await see('No leases.');
+  assert.equal(downloads.length, 1);
+  await downloads[0].abort();
+  await see('Backup: The download failed.');
+  await click('Dismiss');
+  await click('Cluster');
+
   // The target loses its oldest backup, and the operator puts it back.
   await see('Restorable from');
   const { backup } = await (await fetch(`${members[0]}/status`)).json();
@@ -26,6 +39,11 @@ story(async ({ page, see, click, check }) => {
   await check('backup-gap');
   fs.renameSync(`${oldest}.moved`, oldest);
 
+  await page.route('**/lead', (route) => route.abort(), { times: 1 });
+  await click('Make leader: member-3');
+  await click('Transfer leadership');
+  await click('Dismiss');
+  await page.getByText('Outcome unknown.').waitFor({ state: 'detached' });
   await click('Make leader: member-3');
   await click('Transfer leadership');
   await see(/member-3 won the election for term \d+/);
@@ -46,7 +64,7 @@ story(async ({ page, see, click, check }) => {
 
   await order('kill', 1);
   await see('The cluster has no quorum, and does not accept writes, as far as member 1 can see.');
-  assert.equal(await page.getByRole('link', { name: 'member-3' }).getAttribute('href'), `${members[2]}/`);
+  assert.equal(await page.getByRole('link', { name: 'member-3' }).getAttribute('href'), `${members[2]}/#/`);
   await check('no-quorum');
   await click('Changes');
   await see('reconnecting');
@@ -74,10 +92,10 @@ story(async ({ page, see, click, check }) => {
   await click('Save');
   await see('Outcome unknown.');
   await click('Save');
-  await see('the key already has this value');
+  await see('Last changed');
+  assert.equal(JSON.parse(await request('GET', '/v1/kv?key=color')).kvs[0].version, 2);
 
   await click('Cluster');
-  await click('Discard');
   await order('start', 2);
   await see('tolerates 1 failure');
   await order('kill', 0);

@@ -8,6 +8,7 @@ const os = require('node:os');
 const { assert, members, request, story } = require('./browser');
 
 const sparePorts = process.env.SPARE_PORTS.split(',');
+const pagePort = Number(new URL(members[0]).port);
 const NEW_PORT = /(?<=--advertise-peer \S+:|--port )\d+/g;
 
 story(async ({ page, see, click, check }) => {
@@ -29,6 +30,8 @@ story(async ({ page, see, click, check }) => {
   await page.route('**/status*', (route) => route.fulfill({ json: status }));
   for (const [member, expected] of [
     [{ urls: ['http://[::1]:2380'], client_urls: ['http://[::1]:2379'] }, "'http://[::1]:2381' --port 2382"],
+    // The page comes from the port after the advertised one, as with `--listen-plain`.
+    [{ client_urls: [`http://[::1]:${pagePort - 1}`] }, `--port ${pagePort + 1}`],
     [{ urls: ['http://kv1:9021'], secrets: ['fingerprint'] }, 'raftkv --join http://kv1:9021 --secret-file secret'],
   ]) {
     Object.assign(status.members[0], member);

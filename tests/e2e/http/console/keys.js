@@ -28,6 +28,8 @@ story(async ({ page, see, click, check }) => {
   await click('Previous');
   await page.reload();
   await see('1099');
+  await click('Previous');
+  await see('1000');
 
   await page.goto(`${members[0]}/#/key?key=app/config`);
   await see(/59 min left of 60 min/);
@@ -102,7 +104,7 @@ story(async ({ page, see, click, check }) => {
   // The undo does not overwrite a key that exists again.
   await request('PUT', '/v1/kv/user/1100', 'new');
   await click('Undo');
-  await see('Restored 119 keys. Skipped 1 key that another write has created since.');
+  await see('Restored 119 keys. Skipped 1 key changed by a later write.');
   assert.deepEqual([await get('user/1100'), await get('user/1119')], ['new', 'x']);
 
   // The feed opens with the recent changes under its prefix, and misses none while it is paused.
@@ -133,7 +135,7 @@ story(async ({ page, see, click, check }) => {
   await click('Show all 120 changes');
   await see('Changes in revision');
   await click('Undo');
-  await see('skip app/user/1119: it has changed again since');
+  await see('skip app/user/1119: changed by a later write');
   await click('Undo 119 keys, exclude 1');
   await see('Reverted 119 keys.');
   assert.equal(await get('app/user/1119'), 'rewritten');
@@ -164,6 +166,6 @@ story(async ({ page, see, click, check }) => {
   assert.equal(await page.locator('tbody tr').count(), 40);
   await click('Undo');
   await click('Undo 240 keys');
-  await see('Reverted 240 keys.');
+  await see('Restored 240 keys.');
   assert.equal(JSON.parse(await request('GET', '/v1/kv?prefix=shop/&count_only=true')).count, 240);
 }, /status of 412/);

@@ -33,7 +33,7 @@ story(async ({ page, see, click, check }) => {
     (route) => route.continue({ headers: { ...route.request().headers(), authorization: 'Bearer expired' } }),
     { times: 1 },
   );
-  await see('Your session has expired');
+  await see('Your login is no longer valid');
   await logIn('ann', 'password');
   await click('Save');
   await see('Last changed');
@@ -68,7 +68,12 @@ story(async ({ page, see, click, check }) => {
   await order('kill', 1);
   await order('kill', 2);
   await see('The cluster has no quorum');
+  // The data leaves the screen before the member has answered.
+  const revocation = new Promise((resolve) => page.route('**/v1/auth/tokens', resolve, { times: 1 }));
   await click('Log out');
+  const route = await revocation;
+  assert.equal(await page.locator('body').innerText(), 'Logging out…');
+  await route.continue();
   await see('Your token was not revoked');
   await logIn('admin', 'password');
   await see('The cluster has no quorum');

@@ -29,6 +29,8 @@ story(async ({ page, see, click, check }) => {
   await click('Search');
   await see('users/1899');
   assert.equal(await page.locator('tbody tr').count(), 10);
+  await page.goto(`${members[0]}/#/keys?prefix=users/&search=users/1777`);
+  await see('1777');
 
   // The page's own requests make this machine a client.
   await page.goto(`${members[0]}/#/clients`);
@@ -167,6 +169,15 @@ story(async ({ page, see, click, check }) => {
   await click('Revoke');
   await click('Revoke lease');
   await see('This lease has ended');
+
+  // The first page shows a lock whose lease is on the second. A page past the end shows the last.
+  for (let id = 100; id < 160; id++) await request('POST', `/v1/leases?ttl=1h&id=${id}`);
+  await request('POST', '/v1/locks/jobs/report?lease=159');
+  await click('Leases');
+  await see('1–50 of 61');
+  await page.locator('.locks').getByText('jobs/report').waitFor();
+  await page.goto(`${members[0]}/#/leases?offset=500`);
+  await see('51–61 of 61');
 
   // The timeline has a finding and its repair.
   const finding = { member: 99, kind: 'log', detail: 'its log differs', unix_millis: Date.now(), is_open: true };

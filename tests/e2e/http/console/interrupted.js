@@ -1,0 +1,41 @@
+// The cluster loses its quorum in the middle of a large undo, and the operator reloads the page.
+
+const { assert, countKeys, fillPrefix, members, order, request, story } = require('./browser');
+
+// The undo takes 20 transactions, so the test has time to interrupt it after the first.
+const KEYS = 40_000;
+
+story(async ({ page, see, click, check }) => {
+  const outcome = (level, text) => page.locator(`#undo .${level}`, { hasText: text }).waitFor();
+  await fillPrefix('users/', KEYS, 'v');
+  const { revision } = JSON.parse(await request('DELETE', '/v1/kv?prefix=users/'));
+  await order('kill', 2);
+  await page.goto(`${members[0]}/#/changes?revision=${revision}`);
+  await click('Undo');
+  await see('This undo is not atomic');
+
+  const firstWrite = request('GET', `/v1/watch?key=users/100000&revision=${revision + 1}&wait=60s`);
+  await Promise.all([click('Undo 40,000 keys'), firstWrite.then(() => order('kill', 1))]);
+  await see(/[\d,]+ of 40,000 keys/);
+  assert(await page.getByRole('button', { name: 'Undo', exact: true }).isDisabled());
+  await outcome('error', 'It may be incomplete.');
+  await check('undo-stopped');
+
+  // A reload does not forget the undo, nor claim that nothing was written.
+  await page.reload();
+  await outcome('error', 'It may be incomplete.');
+
+  await order('start', 1);
+  await page.locator('.connection.ok').waitFor();
+  const restored = await countKeys('users/');
+  assert(restored > 0 && restored < KEYS, `${restored} keys`);
+  await click('Retry');
+  await see('An earlier run has undone');
+  await click(`Undo ${(KEYS - restored).toLocaleString('en-US')} keys`);
+
+  // The next page follows the running undo to its end.
+  await see(/[\d,]+ of [\d,]+ keys/);
+  await page.reload();
+  await outcome('ok', 'An earlier run has undone');
+  assert.equal(await countKeys('users/'), KEYS);
+}, /Failed to load resource|did not respond/);
