@@ -9,6 +9,7 @@ use mimalloc::MiMalloc;
 use raftkv::config::DeferredLogLine;
 use raftkv::daemon::{self, readiness, signals, systemd};
 use raftkv::{Config, Error, Server, logging};
+use raftkv_base::message::printable;
 use raftkv_cli::Next;
 use raftkv_process::Signals;
 use tokio::runtime::Builder;
@@ -32,7 +33,7 @@ fn main() -> ExitCode {
             ExitCode::SUCCESS
         }
         Err(error) => {
-            logging::finish(&format!("raftkv: {error}\n"));
+            logging::finish(&printable(&format!("raftkv: {error}\n")));
             ExitCode::from(error.exit_code())
         }
     }

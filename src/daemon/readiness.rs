@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::future::pending;
 use std::time::Duration;
 
+use raftkv_base::message::quote;
 use tokio::time::timeout;
 use tracing::{info, warn};
 
@@ -43,11 +44,12 @@ pub async fn log(server: &Server, config: &Config) -> Infallible {
 /// Returns a command that works at this member without credentials.
 fn first_command(server: &Server) -> String {
     let url = &server.addresses().client_url;
+    let at = |path: &str| quote(format!("{url}/{path}"));
     if url.starts_with("https://") {
-        format!("curl --insecure {url}/readyz")
+        format!("curl --insecure {}", at("readyz"))
     } else if server.is_auth_enabled() {
-        format!("curl {url}/readyz")
+        format!("curl {}", at("readyz"))
     } else {
-        format!("curl {url}/my-key -XPUT -d hello")
+        format!("curl {} -XPUT -d hello", at("my-key"))
     }
 }

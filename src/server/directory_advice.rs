@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use raftkv_backup::etcd_directory::MEMBER;
 use raftkv_backup::inspect::advice_without_quorum;
 use raftkv_backup::member_directory::{find_store, nested_store};
+use raftkv_base::message::quote;
 use raftkv_config::{Config, DEFAULT_DIR, Join};
 use raftkv_log::{Mark, Marked, NodeStopped, Remedy, StartError, WalError};
 use tracing::warn;
@@ -47,7 +48,7 @@ impl DirectoryChoice {
             error = Error::Directory { source: Box::new(error), advice: advice_without_quorum(&store).to_owned() };
         }
 
-        let dir = self.data_dir.display();
+        let dir = quote(&self.data_dir);
         let member = self.data_dir.join(MEMBER);
         let advice = if self.is_default && advises_other_flags(&error) && has_store(&self.data_dir) {
             format!("The default directory depends on the flags. To keep this member's data, add `--data-dir {dir}`")

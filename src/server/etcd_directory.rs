@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 
 use raftkv_backup::etcd_directory::{self, MEMBER, OLD, RENAMED, unused_path};
 use raftkv_backup::member_directory::{self, OLD_FLAT_STORE, has_flat_store, nested_store};
+use raftkv_base::message::quote;
 use raftkv_log::offline::{self, IDENTITY};
 use raftkv_log::{StartError, WalError};
 use tracing::{info, warn};
@@ -129,7 +130,7 @@ fn warn_about_renamed_link(data_dir: &Path) {
 /// Returns the shell command that moves the data in `member` to a directory called `name`.
 fn move_aside_command(member: &Path, name: &str) -> String {
     if member_directory::is_pinned(member) {
-        let contents = Vec::from_iter(member_directory::contents(member).iter().map(|dir| quote(dir))).join(" ");
+        let contents = Vec::from_iter(member_directory::contents(member).iter().map(quote)).join(" ");
         let target = quote(&unused_path(member, name));
         return format!("mkdir {target} && mv {contents} {target}");
     }
@@ -219,14 +220,7 @@ fn etcd_data_error(data_dir: &Path, member: &Path) -> Error {
 /// Returns the files of a flat store as words of a shell command.
 fn quote_flat_files(data_dir: &Path) -> Result<String, StartError> {
     let files = member_directory::flat_files(data_dir).map_err(WalError::from)?;
-    Ok(Vec::from_iter(files.iter().map(|file| quote(file))).join(" "))
-}
-
-/// Returns a path as one word of a shell command.
-fn quote(path: &Path) -> String {
-    let text = path.to_string_lossy();
-    let is_plain = text.chars().all(|char| char.is_alphanumeric() || "/._-".contains(char));
-    if is_plain { text.into_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
+    Ok(Vec::from_iter(files.iter().map(quote)).join(" "))
 }
 
 #[cfg(test)]

@@ -179,6 +179,9 @@ impl Setup {
         let background = service.clone();
         tokio::spawn(async move { background.run().await });
         tokio::spawn(service.clone().lead());
+        if let Some(compaction) = config.etcd.auto_compaction {
+            tokio::spawn(compaction.run(service.clone()));
+        }
         if self.tls.secures(Port::Client) || self.tls.secures(Port::Peer) {
             tokio::spawn(self.certificates.clone().report_to(service.clone()));
         }
@@ -212,6 +215,7 @@ impl Setup {
         let redis = ports.redis_address().map_err(Error::Runtime)?.map(tracing::field::display);
         let data_dir = self.config.data_dir();
         let elapsed = self.started.elapsed();
+        let data_dir = raftkv_base::typed_path::shown(&data_dir);
         info!(redis, "member {} started in {elapsed:.1?}, with its data in {}", store.id(), data_dir.display());
         debug!(addresses = ?listening, "listening for clients");
         self.shares.log(&self.config);

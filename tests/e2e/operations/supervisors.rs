@@ -32,7 +32,9 @@ fn systemd_start_does_not_wait_for_a_quorum() {
     assert!(waiting.contains("READY=1") && waiting.contains("waiting for other members"), "{waiting}");
 
     let _second = KillOnDrop(member("2").spawn().unwrap());
-    while !receive().contains("in term") {}
+    // A change of leader must not repeat `READY=1`, which could then follow `STOPPING=1`.
+    let leading = std::iter::repeat_with(receive).find(|message| message.contains("in term")).unwrap();
+    assert!(!leading.contains("READY=1"), "{leading}");
     kill_process(Pid::from_child(&first.0), Signal::TERM).unwrap();
     while !receive().contains("STOPPING=1") {}
 }

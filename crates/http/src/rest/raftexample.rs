@@ -66,9 +66,9 @@ pub fn usage(request: &HttpRequest<'_>) -> ApiError {
     let url = request.member_url();
     let lines = [
         format!("{}; name one in the path:\n", store::Error::EmptyKey),
-        format!("  write:   curl {url}/my-key -XPUT -d hello"),
-        format!("  read:    curl {url}/my-key"),
-        format!("  delete:  curl {url}/v1/kv/my-key -XDELETE"),
+        format!("  write:   curl {} -XPUT -d hello", quote(format!("{url}/my-key"))),
+        format!("  read:    curl {}", quote(format!("{url}/my-key"))),
+        format!("  delete:  curl {} -XDELETE", quote(format!("{url}/v1/kv/my-key"))),
         format!("\nFor the web console, open {url}/ in a browser."),
     ];
     ApiError::bad_request(lines.join("\n"))
