@@ -25,8 +25,9 @@ COPY --from=files --chown=65532:65532 /writable /
 # kubeadm needs an image that runs as root: see docs/etcd-flags.md.
 ARG USER=65532:65532
 USER $USER
-# A single member would listen only on loopback, which a published port cannot reach.
-ENV RAFTKV_DATA_DIR=/var/lib/raftkv RAFTKV_LISTEN=0.0.0.0:9121
+# With this variable, a member keeps its data in the volume and listens on all interfaces, unless a
+# flag, another variable or the configuration file says otherwise.
+ENV RAFTKV_IMAGE_DATA_DIR=/var/lib/raftkv
 VOLUME /var/lib/raftkv
 EXPOSE 9121 9021
 HEALTHCHECK --interval=10s --timeout=15s --start-period=60s CMD ["/raftkv", "health", "--container"]

@@ -14,7 +14,7 @@ fn commands_neither_mislead_nor_destroy() {
     let cluster = Cluster::start(1);
     let shell = Shell::new(&cluster);
     shell.write("file", "content");
-    for line in ["put a/b/1 @file", "set a/b/2 -- @file", "put a/c --if-revision 0 --ttl 1h -- -"] {
+    for line in ["put a/b/1 --file file", "set a/b/2 -- @file", "put a/c --if-revision 0 --ttl 1h -- -"] {
         shell.must_run(line);
     }
     assert_eq!(shell.must_run("get a/ --prefix"), "a/b/1\tcontent\na/b/2\t@file\na/c\t-\n");

@@ -238,7 +238,7 @@ fn client_finds_a_running_member() {
     assert_eq!(run(&["list"]), (Some(0), "a\t42\n".to_owned()));
     assert_eq!(run(&["del", "a", "--if-revision", "1"]).0, Some(1));
     assert_eq!(run(&["del", "a"]).0, Some(0));
-    assert_eq!(run(&["put", "bytes", &format!("@{}", file.display())]).0, Some(0));
+    assert_eq!(run(&["put", "bytes", "--file", file.to_str().unwrap()]).0, Some(0));
     let json: Value = serde_json::from_str(&run(&["list", "-o", "json"]).1).unwrap();
     assert_eq!((&json["key"], &json["value_base64"]), (&"bytes".into(), &"/wA=".into()), "{json}");
     if require_path("/dev/full") {

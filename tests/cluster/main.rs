@@ -12,6 +12,7 @@ mod failover;
 mod first_steps;
 mod greeting;
 mod http;
+mod input;
 mod last_frame;
 mod membership;
 mod redis;

@@ -1,5 +1,6 @@
 //! The flags for scheduled backups.
 
+use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
@@ -8,7 +9,7 @@ use raftkv_store::settings::MemberSettings;
 
 use crate::kind::Declare;
 use crate::ranges;
-use crate::values::{duration, value};
+use crate::values::{boolean, duration, value};
 
 /// Where and how often the leader takes backups. Without `backup_to`, it takes none.
 #[derive(Debug, Clone, Args)]
@@ -21,7 +22,7 @@ pub struct BackupFlags {
     /// come from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL.
     // `schedule` checks the value. An error from clap would quote the value, including any
     // credentials.
-    #[arg(long, protective(), value_name = "URL", value_parser = value(|text| Ok(text.to_owned())))]
+    #[arg(long, protective(), value_name = "URL")]
     pub backup_to: Option<String>,
 
     /// Time between full backups
@@ -64,7 +65,7 @@ impl BackupFlags {
     pub fn schedule(&self) -> Result<Option<Schedule>, String> {
         let recipients = self.recipients()?;
         let Some(url) = &self.backup_to else { return Ok(None) };
-        if url.parse::<bool>().is_ok() {
+        if boolean(url).is_ok() && !Path::new(url).is_dir() {
             return Err(format!("--backup-to takes a directory or a URL, not {url}; to disable backups, remove it"));
         }
         let location = Location::parse(url.as_ref()).map_err(|why| format!("--backup-to: {why}"))?;

@@ -1,9 +1,9 @@
 //! Reads the TOML file of `--config`, and translates each key into the flag with the same name.
 
-use std::fs;
 use std::path::Path;
 
 use clap::{Arg, Command};
+use raftkv_base::{text, typed_path};
 use toml::de::{DeTable, DeValue};
 
 use crate::kind::FlagKind;
@@ -29,8 +29,9 @@ pub struct FileSetting {
 ///
 /// An error names the line without quoting it, in case it has a secret.
 pub fn read(path: &Path, server: &Command) -> Result<Vec<FileSetting>, String> {
-    let text = fs::read_to_string(path)
-        .map_err(|error| format!("cannot read the configuration file {}: {error}", path.display()))?;
+    let text = text::read_to_string(path).map_err(|error| {
+        format!("cannot read the configuration file {}: {error}", typed_path::shown(path).display())
+    })?;
     let line_at = |offset: usize| {
         let number = 1 + text.bytes().take(offset).filter(|byte| *byte == b'\n').count();
         format!("{}, line {number}", path.display())
@@ -65,8 +66,8 @@ fn to_text(flag: &Arg, name: &str, value: &DeValue<'_>) -> Result<Option<String>
     }
     let kind = FlagKind::of(flag);
     let text = match (value, kind.list_separator) {
-        // An empty array unsets a flag. If the flag protects data or restricts access, the next arm
-        // yields an empty text instead, which `sources` rejects.
+        // An empty array unsets a flag. If the flag is protective, the next arm yields an empty text
+        // instead, which `sources` rejects.
         (DeValue::Array(items), Some(_)) if items.is_empty() && !kind.is_protective => return Ok(None),
         (DeValue::Array(items), Some(separator)) => {
             let items: Option<Vec<_>> = items.iter().map(|item| item.get_ref().as_str()).collect();

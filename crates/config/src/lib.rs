@@ -2,13 +2,14 @@
 //!
 //! A field's name determines its flag, `--data-dir`, its environment variable, `RAFTKV_DATA_DIR`,
 //! and its key in the configuration file, `data-dir`. A field uses the attributes in `kind` to
-//! declare that it is a list, a boolean, or *protective*: a flag that protects data or restricts
-//! access.
+//! declare that it is a list, a boolean, or *protective*: a flag whose empty value is an error.
 
 mod backups;
+mod command_line;
 mod data_dir;
 mod etcd;
 mod file;
+pub mod image;
 pub mod kind;
 mod logging;
 pub mod ranges;
@@ -87,7 +88,7 @@ pub struct Config {
     ///
     /// A new cluster waits for all members of the list. With --id, and with all peer URLs on
     /// loopback, a majority is enough.
-    #[arg(long, value_name = "ID", value_parser = value(id), help_heading = "Membership")]
+    #[arg(long, protective(), value_name = "ID", value_parser = value(id), help_heading = "Membership")]
     pub id: Option<MemberId>,
 
     /// Peer URLs of the members. Use the same list on all of them
@@ -96,7 +97,7 @@ pub struct Config {
     /// the cluster of the others, or bootstraps a new one if they are empty, too. A member with
     /// data takes the membership from its directory.
     #[arg(long, list(","), value_name = "URL,URL", default_value = CLUSTER_DEFAULT, value_parser = value(members))]
-    #[arg(help_heading = "Membership")]
+    #[arg(protective(), help_heading = "Membership")]
     pub cluster: InitialMemberList,
 
     /// Join an existing cluster through any of these members, and never bootstrap one
@@ -104,7 +105,7 @@ pub struct Config {
     /// Use client or peer URLs. Without a URL, the member joins the cluster in --cluster. A member
     /// with data uses the URLs only to find peers that have moved.
     #[arg(long, boolean(), value_name = "URL,URL", default_value = "false", value_parser = value(join))]
-    #[arg(hide_default_value = true)]
+    #[arg(protective(), hide_default_value = true)]
     #[arg(num_args = 0..=1, default_missing_value = "true", help_heading = "Membership")]
     #[arg(additive(|list| peer_urls(list).is_ok()))]
     pub join: Join,
@@ -213,7 +214,7 @@ pub struct Config {
     ///
     /// If raftkv-default does not exist but raftkv-1 does, the member uses raftkv-1. Never share or
     /// copy a data directory.
-    #[arg(long, value_name = "DIR", help_heading = "Storage")]
+    #[arg(long, protective(), value_name = "DIR", help_heading = "Storage")]
     pub data_dir: Option<PathBuf>,
 
     /// Size of a WAL segment file, 16MiB to 1GiB. Only for tests
@@ -277,7 +278,7 @@ pub struct Config {
 
     /// How long a request may wait for a leader and for its commit
     ///
-    /// Even with a longer timeout, a write that has reached no log after 30s is rejected.
+    /// A write with an Idempotency-Key is rejected if it has reached no log after 15s.
     #[arg(long, value_name = "TIME", default_value = "5s", help_heading = "Timing")]
     #[arg(value_parser = duration(ranges::REQUEST_TIMEOUT))]
     pub request_timeout: Duration,
@@ -318,13 +319,14 @@ pub struct Config {
     pub slow_request_threshold: Duration,
 
     /// Format of the log lines on stderr
-    #[arg(long, value_name = "FORMAT", default_value = "text", help_heading = "Limits and logs")]
+    #[arg(long, value_name = "FORMAT", default_value = "text", ignore_case = true, help_heading = "Limits and logs")]
     pub log_format: LogFormat,
 
     /// Log level: error, warn, info, debug or trace. RUST_LOG overrides it
     ///
     /// The debug level logs each request. For only those lines, set RUST_LOG=info,request=debug.
     #[arg(long, value_name = "LEVEL", default_value = "info", help_heading = "Limits and logs")]
+    #[arg(value_parser = value(|text| text.parse::<tracing::Level>().map_err(|error| error.to_string())))]
     pub log_level: tracing::Level,
 
     #[command(flatten)]

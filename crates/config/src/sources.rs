@@ -2,27 +2,51 @@
 //!
 //! A flag overrides its variable, which overrides the file. Each variable and each key of the file
 //! is converted to a command-line argument. So clap parses all three sources alike, and the flag
-//! remains the only definition of a setting.
+//! remains the only definition of a setting. `command_line` tells which flags the user has typed.
 
+use std::any::TypeId;
 use std::ffi::{OsStr, OsString};
 use std::fmt::{self, Display};
+use std::path::PathBuf;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::parser::ValueSource;
-use clap::{Arg, ArgMatches, Command, value_parser};
+use clap::{Arg, ArgMatches, Command};
 use raftkv_tls::SECRET_VARIABLE;
 
-use crate::file;
+pub use crate::command_line::lenient;
+use crate::command_line::{CommandLine, TypedArg};
 use crate::file::FileSetting;
-use crate::kind::{FlagKind, reject_empty};
+use crate::kind::{FlagKind, check_path, reject_empty};
 pub use crate::variables::Variables;
 use crate::variables::{is_service_link, reject_typos};
+use crate::{file, values};
 
 /// The commands that take the server's flags.
 const SERVER_COMMANDS: [&str; 2] = ["serve", "config"];
 
 /// The name and the ID of the flag that only the command line can set.
 const TEMPORARY: &str = "temporary";
+
+/// The settings of a command, with their sources.
+#[derive(Debug, Default)]
+pub struct Settings {
+    pub values: Vec<RawSetting>,
+    /// A warning for each flag that has lost a value, because it was repeated.
+    pub warnings: Vec<String>,
+}
+
+impl Settings {
+    pub(crate) fn source(&self, name: &str) -> &SettingSource {
+        let setting = self.values.iter().find(|setting| setting.name == name);
+        setting.map_or(&SettingSource::Default, |setting| &setting.source)
+    }
+
+    pub(crate) fn set_image_default(&mut self, name: &str, value: &str) {
+        for setting in self.values.iter_mut().filter(|setting| setting.name == name) {
+            setting.value = Some(value.to_owned());
+        }
+    }
+}
 
 /// One setting as the operator wrote it.
 #[derive(Debug, Clone)]
@@ -73,22 +97,29 @@ pub fn parse(
     declared: Command,
     mut args: Vec<OsString>,
     variables: &Variables,
-) -> Result<(ArgMatches, Vec<RawSetting>), clap::Error> {
+) -> Result<(ArgMatches, Settings), clap::Error> {
     let command = declared.find_subcommand(&args[1]).cloned();
     let known = Vec::from_iter(declared.get_subcommands().flat_map(variables_of));
     let definition = declared.mut_subcommands(without_variables);
-    let sources = command.as_ref().and_then(|command| SettingSources::new(command, &args, variables));
-    let Some(mut sources) = sources else { return Ok((definition.try_get_matches_from(args)?, Vec::new())) };
+    let sources = command.as_ref().and_then(|command| SettingSources::new(command, &args[1..], variables));
+    let Some(mut sources) = sources else { return Ok((definition.try_get_matches_from(args)?, Settings::default())) };
 
     let invalid = |message| clap::Error::raw(ErrorKind::InvalidValue, format!("{message}\n"));
     if let Some(variables) = sources.variables {
         reject_typos(variables, &variables_of(sources.command), &known).map_err(invalid)?;
     }
+    let mut settings = Settings::default();
+    for typed in &sources.command_line.0 {
+        if let Some(value) = typed.values.last() {
+            let name = typed.arg.get_long().map_or_else(|| typed.arg.get_id().to_string(), |long| format!("--{long}"));
+            check(&typed.arg, &name, value).map_err(invalid)?;
+        }
+        settings.warnings.extend(add_up(typed, &mut args));
+    }
     sources.read_file().map_err(invalid)?;
 
     // Insert each value from a variable or from the file as an argument, after the command.
     let mut flags = Vec::new();
-    let mut settings = Vec::new();
     for flag in sources.command.get_arguments() {
         let Some(name) = flag.get_long() else { continue };
         let (source, value) = sources.find(flag, name).map_err(invalid)?;
@@ -103,23 +134,49 @@ pub fn parse(
         if ![file::FLAG, TEMPORARY].contains(&name) && !is_unused_test_flag {
             let is_boolean = FlagKind::of(flag).is_boolean;
             flags.push(flag);
-            settings.push(RawSetting { name: name.to_owned(), value: None, is_boolean, source });
+            settings.values.push(RawSetting { name: name.to_owned(), value: None, is_boolean, source });
         }
     }
 
     // Now clap checks all values, and fills in the defaults.
-    let matches = definition.try_get_matches_from(args).map_err(|error| name_source(error, &settings))?;
+    let matches = definition.try_get_matches_from(args).map_err(|error| name_source(error, &settings.values))?;
     let (_, parsed) = matches.subcommand().expect("the command was found above");
-    for (flag, setting) in flags.into_iter().zip(&mut settings) {
-        setting.value = raw_value(parsed, flag).map(|value| value.to_string_lossy().into_owned());
+    for (flag, setting) in flags.into_iter().zip(&mut settings.values) {
+        let Some(text) = raw_value(parsed, flag).map(OsStr::to_string_lossy) else { continue };
+        let boolean = values::boolean(&text).ok().filter(|_| setting.is_boolean);
+        setting.value = Some(boolean.map_or_else(|| text.into_owned(), |is_on| is_on.to_string()));
     }
     Ok((matches, settings))
+}
+
+/// Makes the sum of a repeated list the flag's last value, which is the one that clap keeps.
+/// Returns a warning for any other repeated flag.
+fn add_up(typed: &TypedArg, args: &mut Vec<OsString>) -> Option<String> {
+    let name = typed.repeated_flag()?;
+    if let Some(list) = typed.sum() {
+        let end_of_flags = args.iter().position(|arg| arg == "--").unwrap_or(args.len());
+        args.insert(end_of_flags, format!("--{name}={list}").into());
+        return None;
+    }
+    // The warning leaves the values out, because a URL may contain a password.
+    let separator = FlagKind::of(&typed.arg).list_separator;
+    let advice = separator.map(|separator| format!("; to use several, separate them with '{separator}'"));
+    let (count, advice) = (typed.values.len(), advice.unwrap_or_default());
+    Some(format!("--{name} is given {count} times, and only the last value counts{advice}"))
+}
+
+/// Fails if a *protective* flag is empty, or if a path is evidently a mistake.
+fn check(flag: &Arg, place: &str, value: &OsStr) -> Result<(), String> {
+    if FlagKind::of(flag).is_protective {
+        reject_empty(place, value)?;
+    }
+    if flag.get_value_parser().type_id() == TypeId::of::<PathBuf>() { check_path(place, value) } else { Ok(()) }
 }
 
 /// The unchecked values for the flags of one command.
 struct SettingSources<'a> {
     command: &'a Command,
-    command_line: ArgMatches,
+    command_line: CommandLine,
     /// `None` if the command ignores the environment.
     variables: Option<&'a Variables>,
     file: Vec<FileSetting>,
@@ -128,14 +185,10 @@ struct SettingSources<'a> {
 impl<'a> SettingSources<'a> {
     /// Returns `None` if the arguments ask for help, which must work despite an invalid variable.
     fn new(command: &'a Command, args: &[OsString], variables: &'a Variables) -> Option<Self> {
-        // Ignore errors here, because a required flag may come from another source. `parse` reports
-        // errors once it has combined the sources.
-        let lenient = without_variables(command.clone()).ignore_errors(true).args_override_self(true).mut_args(|arg| {
-            if arg.get_action().takes_values() { arg.value_parser(value_parser!(OsString)) } else { arg }
-        });
-        let command_line = lenient.try_get_matches_from(&args[1..]).ok()?;
-        let ignores_variables = is_server(command) && !reads_variables(args);
-        let variables = if ignores_variables { None } else { Some(variables) };
+        let command_line = CommandLine::read(command, args)?;
+        // The variables in a developer's shell may name the cluster, the secret or the backups of a
+        // real deployment.
+        let variables = if command_line.get(TEMPORARY).is_some() { None } else { Some(variables) };
         Some(SettingSources { command, command_line, variables, file: Vec::new() })
     }
 
@@ -151,13 +204,12 @@ impl<'a> SettingSources<'a> {
         Ok(())
     }
 
-    /// Returns the source that decides a flag, and its value. Fails if a *protective* flag is
-    /// empty: one that protects data or restricts access, such as `--secret-file`.
+    /// Returns the source that decides a flag, and its value.
     fn find(&self, flag: &Arg, name: &str) -> Result<(SettingSource, Option<&OsStr>), String> {
-        let is_typed = self.command_line.value_source(flag.get_id().as_str()) == Some(ValueSource::CommandLine);
-        let (source, value) = if is_typed {
-            (SettingSource::Flag, raw_value(&self.command_line, flag))
-        } else if let Some((variable, value)) = self.variable(flag) {
+        if let Some(typed) = self.command_line.get(flag.get_id().as_str()) {
+            return Ok((SettingSource::Flag, typed.values.last().map(OsString::as_os_str)));
+        }
+        let (source, value) = if let Some((variable, value)) = self.variable(flag) {
             if !flag.get_action().takes_values() {
                 return Err(format!("{variable}: {}", file::command_line_only(name)));
             }
@@ -167,31 +219,20 @@ impl<'a> SettingSources<'a> {
         } else {
             (SettingSource::Default, None)
         };
-        if let Some(value) = value
-            && FlagKind::of(flag).is_protective
-        {
-            reject_empty(&source.place(name), value)?;
+        if let Some(value) = value {
+            check(flag, &source.place(name), value)?;
         }
         Ok((source, value))
     }
 
     /// Returns the name and the value of a flag's variable, if it is set.
     fn variable(&self, flag: &Arg) -> Option<(String, &OsStr)> {
-        let variable = variable_of(self.command, flag)?;
+        let variable = variable_of(self.command, flag).filter(|_| !FlagKind::of(flag).is_credential)?;
         let value = self.variables?.get(OsStr::new(&variable))?;
-        // An empty variable counts as unset, as in etcd. A container has no other way to unset a
-        // variable of its image.
+        // An empty variable counts as unset, as in etcd.
         let is_unset = value.is_empty() && !FlagKind::of(flag).is_protective;
         if is_unset || is_service_link(&variable, value) { None } else { Some((variable, value)) }
     }
-}
-
-/// Returns whether a server with these arguments takes settings from the environment.
-///
-/// With `--temporary` it does not, because the variables in a developer's shell may name the
-/// cluster, the secret or the backups of a real deployment.
-pub fn reads_variables(args: &[OsString]) -> bool {
-    !args.iter().any(|arg| arg == "--temporary")
 }
 
 /// Returns the environment variable for a flag: `RAFTKV_DATA_DIR` for `data-dir`.

@@ -7,13 +7,13 @@ use std::ffi::OsStr;
 use raftkv_tls::SECRET_VARIABLE;
 
 use crate::Config;
-use crate::sources::{RawSetting, SettingSource, Variables};
+use crate::sources::{RawSetting, SettingSource, Settings, Variables};
 
 impl Config {
     /// Returns a warning for each setting that has no effect.
-    pub fn unused_settings(&self, settings: &[RawSetting], variables: &Variables) -> Vec<String> {
+    pub fn unused_settings(&self, settings: &Settings, variables: &Variables) -> Vec<String> {
         let mut warnings = Vec::new();
-        for RawSetting { name, value, source, .. } in settings {
+        for RawSetting { name, value, source, .. } in &settings.values {
             // A boolean flag that is set to false requests no feature, so it needs no warning.
             if *source != SettingSource::Default
                 && value.as_ref().is_some_and(|value| value != "false")

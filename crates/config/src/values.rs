@@ -1,12 +1,14 @@
 //! Parsers for flag values. Each error says which values are valid.
 
 use std::fmt::Display;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
 use std::str::FromStr;
 use std::time::Duration;
 
 use bytesize::ByteSize;
 use clap::builder::{OsStringValueParser, TypedValueParser};
+use raftkv_cluster::{Address, InvalidAddress};
 use raftkv_front_end::http::origin::Origin;
 use raftkv_log::{ClientUrl, HOST_BYTES_MAX, Member, MemberId, PeerUrl, URLS_MAX};
 use raftkv_tls::{NamePattern, Tls12Suite};
@@ -15,6 +17,8 @@ use raftkv_tls::{NamePattern, Tls12Suite};
 const NAME_BYTES_MAX: usize = HOST_BYTES_MAX;
 
 /// Turns `parse` into a clap parser whose errors name the flag, even for invalid UTF-8.
+///
+/// It ignores surrounding white space, such as the Windows line ending of an environment file.
 pub fn value<T>(
     parse: impl Fn(&str) -> Result<T, String> + Clone + Send + Sync + 'static,
 ) -> impl TypedValueParser<Value = T>
@@ -22,9 +26,23 @@ where
     T: Clone + Send + Sync + 'static,
 {
     OsStringValueParser::new().try_map(move |raw| match raw.to_str() {
-        Some(text) => parse(text),
+        Some(text) => parse(text.trim()),
         None => Err("not valid UTF-8".to_owned()),
     })
+}
+
+/// Splits a comma-separated list, which may have white space around its items.
+pub fn items(text: &str) -> impl Iterator<Item = &str> {
+    text.split(',').map(str::trim)
+}
+
+/// Parses a boolean as Go, YAML, Python or a shell script writes it.
+pub fn boolean(text: &str) -> Result<bool, String> {
+    match text.trim().to_ascii_lowercase().as_str() {
+        "1" | "t" | "true" | "y" | "yes" | "on" => Ok(true),
+        "0" | "f" | "false" | "n" | "no" | "off" => Ok(false),
+        _ => Err("use true or false".to_owned()),
+    }
 }
 
 /// Accepts an integer within a range.
@@ -67,15 +85,15 @@ pub fn bytes(range: RangeInclusive<u64>) -> impl TypedValueParser<Value = u64> {
 /// Parses the URLs of all members. The first member has ID 1.
 pub fn members(text: &str) -> Result<Vec<Member>, String> {
     let mut members: Vec<Member> = Vec::new();
-    for (id, entry) in (1..).zip(text.split(',')) {
+    for (id, entry) in (1..).zip(items(text)) {
         let mut urls = Vec::new();
-        for url in entry.split('+') {
+        for url in entry.split('+').map(str::trim) {
             if url.is_empty() {
                 return Err(format!(
                     "entry {id} lacks a URL; use a list like http://10.0.0.1:12379,http://10.0.0.2:12379"
                 ));
             }
-            let url = PeerUrl::parse(url).map_err(|error| error.to_string())?;
+            let url = peer_url(url)?;
             if urls.contains(&url) || members.iter().any(|member| member.urls.contains(&url)) {
                 return Err(format!("{url} is listed twice; list each URL once"));
             }
@@ -87,6 +105,11 @@ pub fn members(text: &str) -> Result<Vec<Member>, String> {
         members.push(Member { id: MemberId(id), urls });
     }
     Ok(members)
+}
+
+/// Parses one peer URL.
+pub fn peer_url(text: &str) -> Result<PeerUrl, String> {
+    PeerUrl::parse_typed(text).map_err(|error| error.to_string())
 }
 
 /// Parses the URLs of all members into one list.
@@ -105,8 +128,8 @@ pub fn own_urls(text: &str) -> Result<Vec<PeerUrl>, String> {
 /// Parses a member's client URLs.
 pub fn client_urls(text: &str) -> Result<Vec<ClientUrl>, String> {
     let mut urls = Vec::new();
-    for url in text.split(',') {
-        urls.push(ClientUrl::parse(url).map_err(|error| error.to_string())?);
+    for url in items(text) {
+        urls.push(ClientUrl::parse(&peer_url(url)?.to_string()).map_err(|error| error.to_string())?);
     }
     if urls.len() > URLS_MAX { Err(format!("use at most {URLS_MAX} URLs")) } else { Ok(urls) }
 }
@@ -120,7 +143,7 @@ pub fn name(text: &str) -> Result<String, String> {
 }
 
 pub fn origins(text: &str) -> Result<Vec<Origin>, String> {
-    let parsed = text.split(',').map(|origin| {
+    let parsed = items(text).map(|origin| {
         Origin::parse(origin).ok_or_else(|| {
             format!("{origin:?} is not an origin; use http://HOST or https://HOST, with :PORT if needed")
         })
@@ -134,15 +157,15 @@ pub fn hosts(text: &str) -> Result<Vec<String>, String> {
         Ok(_) => Ok(host.to_ascii_lowercase()),
         Err(error) => Err(format!("{error}; use a list like kv.example.com,10.0.0.100")),
     };
-    text.split(',').map(host).collect()
+    items(text).map(host).collect()
 }
 
 pub fn patterns(text: &str) -> Result<Vec<NamePattern>, String> {
-    text.split(',').map(str::parse).collect()
+    items(text).map(str::parse).collect()
 }
 
 pub fn cipher_suites(text: &str) -> Result<Vec<Tls12Suite>, String> {
-    if text == "none" { Ok(Vec::new()) } else { text.split(',').map(str::parse).collect() }
+    if text == "none" { Ok(Vec::new()) } else { items(text).map(str::parse).collect() }
 }
 
 pub fn id(text: &str) -> Result<MemberId, String> {
@@ -153,19 +176,41 @@ pub fn id(text: &str) -> Result<MemberId, String> {
 }
 
 pub fn host_port(text: &str) -> Result<String, String> {
-    let invalid = |why| format!("{why}; use HOST:PORT, for example 127.0.0.1:9121, 0.0.0.0:9121 or [::1]:9121");
-    let (host, port) = text.rsplit_once(':').ok_or_else(|| invalid("missing port"))?;
-    // Accept the same hosts as in a peer URL, and all interfaces.
-    if !["0.0.0.0", "[::]"].contains(&host) {
-        // Port 1 is a placeholder. The real port may be 0, which a peer URL rejects.
-        PeerUrl::parse(&format!("http://{host}:1")).map_err(|_| invalid("invalid host"))?;
-    }
-    digits::<u16>(port).ok_or_else(|| invalid("invalid port"))?;
-    Ok(text.to_owned())
+    listen_address(text).map(|address| address.to_string())
 }
 
+fn listen_address(text: &str) -> Result<Address, String> {
+    let why = match Address::parse(text) {
+        Ok(Address { scheme: None, port: None, .. }) => "missing port",
+        Ok(address @ Address { scheme: None, .. }) => return Ok(address),
+        Err(InvalidAddress::Port) => "invalid port",
+        Ok(_) | Err(_) => "invalid host",
+    };
+    Err(format!("{why}; use HOST:PORT, for example 127.0.0.1:9121, 0.0.0.0:9121 or [::1]:9121"))
+}
+
+/// Parses listen addresses. Leaves out those that another one includes, as `[::]` includes
+/// `0.0.0.0`, because the member could not bind both.
 pub fn host_ports(text: &str) -> Result<Vec<String>, String> {
-    text.split(',').map(host_port).collect()
+    let mut kept: Vec<Address> = Vec::new();
+    for address in items(text).map(listen_address) {
+        let address = address?;
+        if !kept.iter().any(|other| includes(other, &address)) {
+            kept.retain(|other| !includes(&address, other));
+            kept.push(address);
+        }
+    }
+    Ok(kept.iter().map(Address::to_string).collect())
+}
+
+fn includes(outer: &Address, inner: &Address) -> bool {
+    let includes_host = match outer.ip() {
+        Some(IpAddr::V6(Ipv6Addr::UNSPECIFIED)) => true,
+        Some(IpAddr::V4(Ipv4Addr::UNSPECIFIED)) => inner.ip().is_some_and(|ip| ip.is_ipv4()),
+        _ => outer.host == inner.host,
+    };
+    // Each address with port 0 gets a port of its own.
+    includes_host && outer.port == inner.port && outer.port != Some(0)
 }
 
 /// Parses a `HOST:PORT` that other machines can connect to.
@@ -187,12 +232,12 @@ pub enum Join {
 
 /// Parses the URLs of members to join through, or `true` or `false`.
 pub fn join(text: &str) -> Result<Join, String> {
-    match text {
-        "true" | "1" => Ok(Join::Listed),
-        "false" | "0" => Ok(Join::No),
-        _ => peer_urls(text).map(Join::Through).map_err(|_| {
-            "use the client URL of a member, like http://10.0.0.1:9121; separate several URLs with commas".to_owned()
-        }),
+    match boolean(text) {
+        Ok(true) => Ok(Join::Listed),
+        Ok(false) => Ok(Join::No),
+        Err(_) => peer_urls(text)
+            .map(Join::Through)
+            .map_err(|why| format!("{why}. Here, use the client URL of a member, like http://10.0.0.1:9121")),
     }
 }
 

@@ -72,7 +72,7 @@ fn sizes_add_up_to_the_store_and_go_down_a_level() {
 #[test]
 fn misleading_argument_or_variable_gets_a_hint() {
     let stderr = super::rejection(&["put", "schedule", "@daily"], &[]);
-    assert!(stderr.contains("cannot read daily") && stderr.contains("put '--' before it"), "{stderr}");
+    assert!(stderr.contains("--file FILE") && stderr.contains("put '--' before it"), "{stderr}");
 
     let stderr = super::rejection(&["user", "add", "app:SECRET"], &[]);
     assert!(stderr.contains("without ':'") && !stderr.contains("SECRET"), "{stderr}");

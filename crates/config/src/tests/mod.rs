@@ -1,6 +1,7 @@
 //! Takes every server flag through the command line, the environment, the file and the Helm chart.
 
 mod chart;
+mod spellings;
 
 use std::ffi::OsString;
 use std::fs;
@@ -22,7 +23,9 @@ const RECIPIENTS: [&str; 2] = [
 
 /// Returns each flag whose absence exposes or loses data, with a value other than its default.
 fn protective_flags() -> Value {
+    let urls = ["http://a:1", "http://b:1"];
     json!({
+        "id": 2, "cluster": urls, "join": urls, "data-dir": "data",
         "config": "/dev/null", "auto-rejoin": false, "redis-scripts": false, "listen-peer": ["a:1", "b:1"],
         "tls-require-client-cert": true, "tls-cert-login": false,
         "tls12-cipher-suites": ["TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384"],
@@ -37,14 +40,14 @@ fn ordinary_flags() -> [Value; 4] {
     let (urls, hosts) = (["http://a:1", "http://b:1"], ["a.example", "b.example"]);
     [
         json!({
-            "id": 2, "cluster": urls, "join": urls, "moved-from": urls,
+            "moved-from": urls,
             "last-resort": true, "name": "a: #b", "port": 0, "listen": ["a:1", "b:1"], "listen-redis": "a:1",
             "advertise-peer": urls, "advertise-client": urls, "advertise-redis": "a:1",
             "redis-allow-flush": true, "allow-origin": urls, "allow-plain": true, "tls-name": hosts,
             "peer-tls-name": hosts, "listen-plain": ["a:1", "b:1"], "listen-metrics": ["a:1", "b:1"],
         }),
         json!({
-            "data-dir": "data", "wal-segment-bytes": "1GiB", "memory-bytes": "1GiB", "quota-bytes": 2_000_000_000,
+            "wal-segment-bytes": "1GiB", "memory-bytes": "1GiB", "quota-bytes": 2_000_000_000,
             "history-bytes": 0, "snapshot-count": 1_000_000, "snapshot-log-bytes": "1GiB",
             "snapshot-keep": 3, "tick": "1s", "election-ticks": 20, "request-timeout": "1m", "max-value-bytes": 100,
             "slow-request-threshold": "1s",

@@ -4,7 +4,8 @@
 use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue};
-use clap::{Arg, Args};
+use clap::{Args, Command, value_parser};
+use raftkv_config::sources::lenient;
 
 use crate::client::ConnectionArgs;
 
@@ -20,28 +21,16 @@ const TOP_LEVEL_FLAGS: [&str; 4] = ["-h", "--help", "-V", "--version"];
 /// | `raftkv --id 1` | `raftkv serve --id 1` |
 /// | `raftkv -id 1` | `raftkv serve --id 1` |
 /// | `raftkv -ojson get my-key` | `raftkv get -ojson my-key` |
-/// | `raftkv put k -- @v` | `raftkv put --literal k -- @v` |
 pub fn normalize(typed: impl Iterator<Item = OsString>) -> Vec<OsString> {
     let mut args = two_dashes(typed.skip(1));
     if args == ["version"] {
         args[0] = "--version".into();
     }
-    let command_index = client_flags(&args);
-    let has_command = args.get(command_index).is_some_and(|arg| !arg.as_encoded_bytes().starts_with(b"-"));
     let is_top_level_flag = args.first().is_some_and(|arg| TOP_LEVEL_FLAGS.iter().any(|flag| arg == flag));
-    if has_command {
-        let command = args.remove(command_index);
-        args.insert(0, command);
-    } else if !is_top_level_flag {
-        args.insert(0, DEFAULT_COMMAND.into());
-    }
-
-    let is_put = args[0] == "put" || args[0] == "set";
-    // A `--` before the value makes it literal, so `@v` does not name a file. The value is the last
-    // argument.
-    let before_value = &args[..args.len() - 1];
-    if is_put && before_value.contains(&"--".into()) {
-        args.insert(1, "--literal".into());
+    match command_index(&args) {
+        Some(index) => args[..=index].rotate_right(1),
+        None if is_top_level_flag => {}
+        None => args.insert(0, DEFAULT_COMMAND.into()),
     }
     args.insert(0, "raftkv".into());
     args
@@ -85,26 +74,10 @@ fn two_dashes(typed: impl Iterator<Item = OsString>) -> Vec<OsString> {
     args
 }
 
-/// Returns how many leading arguments are client flags or their values.
-fn client_flags(args: &[OsString]) -> usize {
-    let flags = ConnectionArgs::augment_args(clap::Command::new("raftkv"));
-    let mut count = 0;
-    while let Some(arg) = args.get(count).and_then(|arg| arg.to_str()) {
-        let Some(flag) = flags.get_arguments().find(|flag| is_flag(arg, flag)) else { break };
-        let includes_value = if arg.starts_with("--") { arg.contains('=') } else { arg.len() > 2 };
-        let value_follows = flag.get_action().takes_values() && !includes_value;
-        count += if value_follows { 2 } else { 1 };
-    }
-    count
-}
-
-/// Whether `arg` is the long or the short form of `flag`, with or without a value.
-fn is_flag(arg: &str, flag: &Arg) -> bool {
-    if let Some(long) = arg.strip_prefix("--") {
-        return long.split('=').next() == flag.get_long();
-    }
-    match (arg.strip_prefix('-'), flag.get_short()) {
-        (Some(typed), Some(short)) => typed.starts_with(short),
-        _ => false,
-    }
+/// Returns the position of the command, if only client flags precede it.
+fn command_index(args: &[OsString]) -> Option<usize> {
+    let leading = lenient(ConnectionArgs::augment_args(Command::new("raftkv"))).no_binary_name(true);
+    let matches = leading.external_subcommand_value_parser(value_parser!(OsString)).try_get_matches_from(args).ok()?;
+    let (_, command) = matches.subcommand()?;
+    Some(args.len() - 1 - command.get_raw("").map_or(0, |rest| rest.len()))
 }

@@ -1,12 +1,13 @@
 //! What all client commands share: the connection flags, the runtime and the printer.
 
-use std::ffi::OsStr;
+use std::env;
+use std::fs::File;
 use std::io::{self, Read};
-use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 use std::time::Duration;
-use std::{env, fs};
 
 use clap::{Args, Subcommand};
+use raftkv_base::typed_path;
 use raftkv_client::{Client, MemberId};
 use raftkv_config::kind::Declare;
 use raftkv_config::values::duration;
@@ -39,6 +40,9 @@ pub trait ClientCommand: Args {
     /// Tells the command that the user has set `--timeout`. A command with a shorter timeout of its
     /// own then uses the user's instead.
     fn honor_timeout(&mut self) {}
+
+    /// Gives the security flags to a command that runs long enough to need [`reload`].
+    fn keep_security(&mut self, _: &Security) {}
 
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()>;
 }
@@ -112,6 +116,7 @@ impl<R: ClientCommand> RemoteCommand<R> {
         if timeout.is_some() {
             self.request.honor_timeout();
         }
+        self.request.keep_security(&security);
         let client = report_retries(security.client(&endpoints)?.timeout(timeout.unwrap_or(TIMEOUT_DEFAULT)));
         let mut out = Printer::new(output.unwrap_or_else(|| self.request.default_output()));
         let sent = match self.request.send(&client, &mut out).await {
@@ -128,6 +133,15 @@ impl<R: ClientCommand> RemoteCommand<R> {
         sent?;
         flushed
     }
+}
+
+/// Returns a client like `old`, with the current contents of the secret and certificate files.
+pub fn reload(old: &Client, security: &Security) -> Result<Client> {
+    let mut client = Client::with_tls(&old.endpoints().join(","), &security.tls_settings()?)?;
+    if let Some(credentials) = old.current_credentials() {
+        client = client.credentials(credentials.clone());
+    }
+    Ok(report_retries(client.timeout(old.current_timeout())))
 }
 
 /// Returns whether a list of endpoints names at most one scheme. The client rejects a mixture.
@@ -202,18 +216,11 @@ pub fn lease_id(text: &str) -> Result<u64, String> {
     }
 }
 
-/// Returns the argument itself, the contents of `@FILE`, or stdin for `-`.
-pub fn content(argument: &OsStr) -> Result<Vec<u8>> {
-    if argument == "-" {
-        let mut content = Vec::new();
-        let read = io::stdin().lock().read_to_end(&mut content);
-        read.map_err(|error| CommandError::Usage(format!("cannot read stdin: {error}")))?;
-        return Ok(content);
+/// Reads the file that an argument names, or stdin for `-`, with `read`.
+pub fn read_input(path: &Path, read: impl FnOnce(&mut dyn Read) -> io::Result<Vec<u8>>) -> Result<Vec<u8>> {
+    if path == "-" {
+        return read(&mut io::stdin()).map_err(|error| CommandError::Usage(format!("cannot read stdin: {error}")));
     }
-    match argument.as_bytes().strip_prefix(b"@").map(OsStr::from_bytes) {
-        Some(path) => {
-            fs::read(path).map_err(|error| CommandError::Usage(format!("cannot read {}: {error}", path.display())))
-        }
-        None => Ok(argument.as_bytes().to_vec()),
-    }
+    let content = File::open(path).and_then(|mut file| read(&mut file));
+    content.map_err(|error| CommandError::Usage(format!("cannot read {}: {error}", typed_path::shown(path).display())))
 }

@@ -3,6 +3,7 @@
 use std::fmt::Display;
 use std::io::{self, Write};
 
+use raftkv_base::message::printable;
 use raftkv_client::{Error, HandshakeFailure};
 
 pub const FAILED: u8 = 1;
@@ -151,8 +152,9 @@ pub fn warn(message: impl Display) {
     print_to_stderr(format_args!("raftkv: {message}"));
 }
 
-/// Prints a line to stderr.
+/// Prints a line to stderr, without control characters and private keys.
 pub fn print_to_stderr(line: impl Display) {
+    let line = printable(&line.to_string());
     // The test harness captures only this macro.
     if cfg!(test) {
         return eprintln!("{line}");

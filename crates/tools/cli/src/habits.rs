@@ -4,15 +4,21 @@
 //! commands and flags get tips instead of aliases, because etcdctl's output and exit codes differ
 //! from ours.
 
-use std::ffi::OsString;
+use std::ffi::OsStr;
 
+use clap::Command;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 /// Stands for an argument that is neither a flag nor expected.
 const EXTRA: &str = "<EXTRA>";
+/// Stands for any command that takes `--endpoints`.
+const CLIENT: &str = "<CLIENT>";
 
-/// Each entry has commands, words and a tip. The tip applies if any of the words follows any of the
-/// commands.
+/// The flags with which users try to select a server. `--host` comes from other databases.
+const ADDRESS_FLAGS: &[&str] = &["--port", "--host", "--listen", "--advertise-client", "--cluster", "--data-dir"];
+
+/// Each entry has commands, words and a tip. The tip applies if one of the commands fails at one
+/// of the words.
 ///
 /// An empty list matches everything. A word such as `<VALUE>` is an argument that is missing or
 /// invalid.
@@ -48,7 +54,7 @@ const TIPS: &[(&[&str], &[&str], &str)] = &[
     (&["undo", "import"], &[EXTRA], "to select some of the keys, use '--prefix PREFIX'"),
     (&["lock", "watch"], &[EXTRA], "to run a command, put '--' before it"),
     (&["put", "del", "watch"], &["--prev-kv"], "'raftkv history KEY' shows the previous values"),
-    (&["put"], &["<VALUE>"], "to read the value from stdin, use 'raftkv put KEY -'"),
+    (&["put"], &["<VALUE>"], "to read the value from stdin, use 'raftkv put KEY --file -'"),
     (&["put"], &["--ignore-lease"], "name the lease again with --lease; 'raftkv get KEY -o json' shows it"),
     (&["txn"], &["-i", "--interactive"], "write the transaction as JSON, as 'raftkv txn --help' shows"),
     (
@@ -61,28 +67,40 @@ const TIPS: &[(&[&str], &[&str], &str)] = &[
         &["--name", "--initial-cluster", "--initial-advertise-peer-urls", "--initial-cluster-token"],
         "restore on one machine with only --data-dir; each member gets its other flags when it starts",
     ),
+    (&[CLIENT], ADDRESS_FLAGS, "to select a server, use '--endpoints HOST:PORT' with its client port"),
+    (&["serve"], &[CLIENT], "put the command first, and select a server with '--endpoints HOST:PORT'"),
+    (&["bench"], ADDRESS_FLAGS, "to select a server, use 'raftkv bench http://HOST:PORT'"),
     (&[], &["-w", "--write-out"], "use '-o json' or '-o table'"),
     (&[], &["--command-timeout", "--dial-timeout"], "use '--timeout TIME'"),
     (&[], &["--insecure-skip-tls-verify"], "raftkv always verifies the server; use --cacert or --secret-file"),
     (&[], &["--password"], "use --password-file or RAFTKV_PASSWORD, because other users can see arguments"),
 ];
 
-/// Replaces clap's guesses if the arguments show a known habit. `args` are normalized, so `args[1]`
-/// is the command.
-pub fn add_tips(mut error: clap::Error, args: &[OsString]) -> clap::Error {
-    let typed = args[2..].iter().filter_map(|arg| arg.to_str()).take_while(|arg| *arg != "--");
-    let mut words = Vec::from_iter(typed.filter_map(|arg| arg.split('=').next()));
-    match error.get(ContextKind::InvalidArg) {
-        Some(ContextValue::String(arg)) if error.kind() != ErrorKind::UnknownArgument => words.push(arg),
-        Some(ContextValue::String(arg)) if !arg.starts_with('-') => words.push(EXTRA),
-        Some(ContextValue::Strings(missing)) => words.extend(missing.iter().map(String::as_str)),
-        _ => {}
-    }
+/// Replaces clap's guesses if the error of `command` shows a known habit.
+pub fn add_tips(mut error: clap::Error, definition: &Command, command: &OsStr) -> clap::Error {
+    let is_client = |name: &OsStr| {
+        let mut flags = definition.find_subcommand(name).into_iter().flat_map(Command::get_arguments);
+        flags.any(|flag| flag.get_long() == Some("endpoints"))
+    };
+    let words = match error.get(ContextKind::InvalidArg).or(error.get(ContextKind::InvalidSubcommand)) {
+        Some(ContextValue::String(arg)) if error.kind() == ErrorKind::UnknownArgument && !arg.starts_with('-') => {
+            if is_client(arg.as_ref()) {
+                vec![EXTRA, CLIENT]
+            } else {
+                vec![EXTRA]
+            }
+        }
+        Some(ContextValue::String(arg)) => vec![arg.as_str()],
+        Some(ContextValue::Strings(missing)) => missing.iter().map(String::as_str).collect(),
+        _ => Vec::new(),
+    };
 
     let mut tips = Vec::new();
     for &(commands, triggers, tip) in TIPS {
-        let has_command = commands.is_empty() || commands.iter().any(|command| args[1] == *command);
-        let has_word = triggers.is_empty() || triggers.iter().any(|word| words.contains(word));
+        let is_named = |name: &&str| command == *name || (*name == CLIENT && is_client(command));
+        let has_command = commands.is_empty() || commands.iter().any(is_named);
+        let has_word =
+            triggers.is_empty() || triggers.iter().any(|trigger| words.iter().any(|word| is_same(word, trigger)));
         if has_command && has_word {
             tips.push(tip.into());
         }
@@ -97,4 +115,9 @@ pub fn add_tips(mut error: clap::Error, args: &[OsString]) -> clap::Error {
         error.remove(ContextKind::Usage);
     }
     error
+}
+
+/// Compares two words. A flag may have one dash or two.
+fn is_same(word: &str, other: &str) -> bool {
+    word.trim_start_matches('-') == other.trim_start_matches('-')
 }

@@ -17,9 +17,7 @@ mod password;
 mod printer;
 mod process_group;
 mod reconcile;
-mod repeats;
 mod security;
-mod server_flags;
 mod source;
 
 use std::env;
@@ -27,7 +25,9 @@ use std::ffi::OsString;
 use std::io::{self, Write};
 use std::process::ExitCode;
 
+use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use raftkv_config::sources::{Settings, Variables};
 use raftkv_config::{Config, DeferredLogLine, sources};
 
 use self::commands::{CliCommand, Serve};
@@ -82,8 +82,7 @@ fn print_parse_error(error: &clap::Error) -> Result<(), CommandError> {
     if !error.use_stderr() {
         return error::printed(error.print());
     }
-    // If stderr is closed, the exit code still reports the failure.
-    error.print().ok();
+    error::print_to_stderr(error.to_string().trim_end());
     Err(CommandError::Reported(error::USAGE))
 }
 
@@ -101,41 +100,39 @@ fn exit_code(outcome: Result<(), CommandError>) -> ExitCode {
 
 fn parse(args: impl Iterator<Item = OsString>) -> Result<Invocation, clap::Error> {
     let typed = Vec::from_iter(args);
-    let mut args = etcd::normalize(&typed).unwrap_or_else(|| arguments::normalize(typed.iter().cloned()));
-    let mut variables = env::vars_os().collect();
+    let args = etcd::normalize(&typed).unwrap_or_else(|| arguments::normalize(typed.iter().cloned()));
+    let variables = env::vars_os().collect();
     let definition = help::group_commands(help::join_lines(Cli::command()));
-    let mut warnings = Vec::new();
-    if let Some(command) = definition.find_subcommand(&args[1]) {
-        warnings = repeats::merge(command, &mut args);
-        warnings.extend(security::prefer_flags(command, &mut args, &mut variables));
-    }
-    let (matches, settings) = sources::parse(definition, args.clone(), &variables).map_err(|error| {
+    let (matches, mut settings) = sources::parse(definition, args.clone(), &variables).map_err(|error| {
         let error = arguments::restore_single_dash(error, &typed);
-        let error = habits::add_tips(error, &args);
-        let error = etcd::suggest_command(error, &args);
-        server_flags::suggest_endpoints(error, &Cli::command(), &args)
+        let error = habits::add_tips(error, &Cli::command(), &args[1]);
+        etcd::suggest_command(error, &args)
     })?;
 
-    // Fill in the fields that are not flags.
-    let reads_variables = sources::reads_variables(&args);
     let mut invocation = Cli::from_arg_matches(&matches)?.invocation;
     match &mut invocation {
         Invocation::Serve(serve) => {
-            serve.config.tls.reads_secret_variable = reads_variables;
-            warnings.extend(serve.config.unused_settings(&settings, &variables));
-            serve.warnings = warnings;
+            complete(&mut serve.config, &mut settings, &variables)?;
+            serve.warnings = settings.warnings;
         }
         Invocation::Etcd(_) => {}
         Invocation::Command(command) => {
             if let CliCommand::Config(show) = command.as_mut() {
-                show.config.tls.reads_secret_variable = reads_variables;
-                warnings.extend(show.config.unused_settings(&settings, &variables));
-                show.settings = settings;
+                complete(&mut show.config, &mut settings, &variables)?;
+                show.settings = settings.values;
             }
-            warnings.into_iter().for_each(error::warn);
+            settings.warnings.into_iter().for_each(error::warn);
         }
     }
     Ok(invocation)
+}
+
+/// Fills in the parts of a server's configuration that are not flags.
+fn complete(config: &mut Config, settings: &mut Settings, variables: &Variables) -> Result<(), clap::Error> {
+    config.tls.reads_secret_variable = !config.temporary;
+    let unused = config.unused_settings(settings, variables);
+    settings.warnings.extend(unused);
+    config.apply_image_defaults(settings, variables).map_err(|why| clap::Error::raw(ErrorKind::InvalidValue, why))
 }
 
 #[cfg(test)]

@@ -1,9 +1,10 @@
 //! Reads passwords. They never come from an argument, which other users can see with `ps`.
 
+use std::env;
 use std::io::{self, IsTerminal};
 use std::path::Path;
-use std::{env, fs};
 
+use raftkv_base::{text, typed_path};
 use raftkv_config::kind::reject_empty;
 
 use crate::error::{CommandError, Result};
@@ -40,8 +41,9 @@ impl PasswordSource<'_> {
     /// Returns the password from the file, or else from the variable.
     fn stored(&self) -> Result<Option<String>> {
         let Some(file) = self.file else { return variable(self.variable) };
-        let invalid = |why: String| CommandError::Usage(format!("--{} {}: {why}", self.flag, file.display()));
-        let text = fs::read_to_string(file).map_err(|error| invalid(error.to_string()))?;
+        let invalid =
+            |why: String| CommandError::Usage(format!("--{} {}: {why}", self.flag, typed_path::shown(file).display()));
+        let text = text::read_to_string(file).map_err(|error| invalid(error.to_string()))?;
         match text.lines().next() {
             None | Some("") => Err(invalid("the first line is empty; put the password there".to_owned())),
             Some(line) => Ok(Some(line.to_owned())),

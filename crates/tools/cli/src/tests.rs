@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use raftkv_config::LogFormat;
+use raftkv_config::kind::FlagKind;
 use raftkv_log::{MemberId, Options, PeerUrl, Startup};
 
 use super::*;
@@ -222,13 +223,13 @@ fn invalid_argument_is_explained() {
         ("--id 99999999999999999999", ["'99999999999999999999' for '--id", "from 1"]),
         ("--id", ["a value is required", "--id <ID>"]),
         ("--id --port 1", ["a value is required", "--id <ID>"]),
-        ("--cluster=", ["'' for '--cluster", "entry 1 lacks a URL"]),
+        ("--cluster=", ["--cluster is empty", "give it a value"]),
         ("--cluster http://a:1,", ["'http://a:1,' for '--cluster", "entry 2 lacks a URL"]),
         ("--cluster http://a:1+", ["'http://a:1+' for '--cluster", "entry 1 lacks a URL"]),
         ("--cluster http://a:1,http://A:01", ["--cluster", "http://a:1 is listed twice"]),
         ("--cluster http://a:1+http://a:1", ["--cluster", "http://a:1 is listed twice"]),
         (&seventeen_urls, ["--cluster", "entry 1 has more than 16 URLs"]),
-        ("--cluster http://a:1/", ["\"http://a:1/\" has a path", "looks like http://"]),
+        ("--cluster http://a:1/x", ["\"http://a:1/x\" has a path", "looks like http://"]),
         ("--cluster a:1", ["\"a:1\" does not start", "looks like http://"]),
         ("--port 65536", ["'65536' for '--port", "from 0 to 65535"]),
         ("--port http", ["'http' for '--port", "from 0 to 65535"]),
@@ -241,7 +242,9 @@ fn invalid_argument_is_explained() {
         ("--listen-peer http://a:1", ["'http://a:1' for '--listen-peer <HOST:PORT>': invalid host", "use HOST:PORT"]),
         ("--name=", ["'' for '--name", "use 1 to 253 bytes"]),
         ("--advertise-client https://a:1,b", ["\"b\" does not start", "looks like http://"]),
-        ("--data-dir=", ["a value is required", "--data-dir <DIR>"]),
+        ("--data-dir=", ["--data-dir is empty", "give it a value"]),
+        ("--data-dir=~/kv", ["--data-dir: the path starts with ~", "full path"]),
+        ("--auto-rejoin maybe", ["'maybe' for '--auto-rejoin", "true or false"]),
         ("--tick 100", ["'100' for '--tick", "from 1ms to 10s"]),
         ("--tick 0ms", ["'0ms' for '--tick", "from 1ms to 10s"]),
         ("--tick 11s", ["'11s' for '--tick", "from 1ms to 10s"]),
@@ -261,11 +264,11 @@ fn invalid_argument_is_explained() {
         ("-prot 1", ["unexpected argument '-prot'", "'--port'"]),
         ("--qqqq", ["unexpected argument '--qqqq'", "--help"]),
         ("-x", ["unexpected argument '-x'", "--help"]),
-        ("--join=yes", ["'yes' for '--join", "use the client URL of a member"]),
+        ("--join=maybe", ["'maybe' for '--join", "use the client URL of a member"]),
         ("--revision 5 get k", ["unexpected argument '--revision'", "--help"]),
         ("-o json", ["unexpected argument '-o'", "--help"]),
         ("--id 1 get my-key", ["unexpected argument 'get'", "--help"]),
-        ("-- id", ["unexpected argument 'id'", "--help"]),
+        ("-- id", ["unrecognized subcommand 'id'", "--help"]),
         ("--help=me", ["unexpected value 'me'", "--help"]),
     ] {
         let error = serve(typed).expect_err(typed);
@@ -283,7 +286,10 @@ fn invalid_client_argument_is_explained() {
         ("incr k x", ["'x' for '[BY]'", "invalid digit"]),
         ("get k --at x", ["'x' for '--at", "use a revision"]),
         ("put k hello world", ["unexpected argument 'world'", "raftkv put [OPTIONS] <KEY> <VALUE>"]),
-        ("put k", ["not provided:\n  <VALUE>", "raftkv put <KEY> <VALUE>"]),
+        ("put k", ["not provided:\n  <VALUE>", "raftkv put [OPTIONS] <KEY> <VALUE>"]),
+        ("put k v --file f", ["cannot be used with", "--file"]),
+        ("restore b --data-dir nas:/kv", ["--data-dir: the path looks like HOST:PATH", "mount"]),
+        ("cert user a --dir=~/certs", ["--dir: the path starts with ~", "full path"]),
         ("dell k", ["unrecognized subcommand 'dell'", "'del'"]),
         ("lease gran 5s", ["unrecognized subcommand 'gran'", "'grant'"]),
         ("lease", ["Usage: raftkv lease", "grant"]),
@@ -332,35 +338,24 @@ fn habit_from_etcdctl_gets_a_tip_and_no_guess() {
 /// After `raftkv --port 12380`, a user tries the same flag with `get`.
 #[test]
 fn server_address_flag_suggests_endpoints() {
-    for (typed, endpoints) in [
-        ("get --port 12380 k", "127.0.0.1:12380"),
-        ("get k -port=12380", "127.0.0.1:12380"),
-        ("--port 12380 get k", "127.0.0.1:12380"),
-        ("--id 1 --port 12380 status", "127.0.0.1:12380"),
-        ("member list --port 12380", "127.0.0.1:12380"),
-        ("get k --host kv1", "kv1:9121"),
-        ("get k --host kv1:80", "kv1:80"),
-        ("get k --host ::1", "[::1]:9121"),
-        ("get k --port 80 --host kv1", "kv1:80"),
-        ("put k v --listen 10.0.0.1:80", "10.0.0.1:80"),
-        ("put k v --listen 0.0.0.0:80 --port 81", "127.0.0.1:80"),
-        ("put k v --listen [::]:80", "[::1]:80"),
-        ("get k --advertise-client https://kv.example:443", "https://kv.example:443"),
-        ("get k --cluster http://kv1:9021+http://other:9021,http://kv2:9021", "kv1:9121,kv2:9121"),
-        ("get k --cluster http://127.0.0.1:12379,http://127.0.0.1:22379 --port 12380", "127.0.0.1:12380"),
-        ("lock job --host kv1 -- server --port 80", "kv1:9121"),
-        ("get k --port", "HOST:PORT"),
-        ("get --port k", "HOST:PORT"),
-        ("status --cluster -o json", "HOST:PORT"),
-        ("backup file --data-dir raftkv-1", "HOST:PORT"),
+    for typed in [
+        "get --port 12380 k",
+        "get k -port=12380",
+        "--port 12380 get k",
+        "--id 1 --port 12380 status",
+        "member list --port 12380",
+        "put k v --listen 10.0.0.1:80",
+        "lock job --host kv1 -- server --port 80",
+        "status --cluster -o json",
+        "backup file --data-dir raftkv-1",
     ] {
         let error = parse(typed).expect_err(typed);
-        assert!(error.contains(&format!("use '--endpoints {endpoints}'")), "{typed}: {error}");
+        assert!(error.contains("'--endpoints HOST:PORT'"), "{typed}: {error}");
         assert!(!error.contains("'-- -") && !error.contains("similar"), "{typed}: {error}");
     }
     let error = parse("bench --port 12380").unwrap_err();
-    assert!(error.contains("use 'raftkv bench http://127.0.0.1:12380'"), "{error}");
-    for typed in ["--host kv1", "inspect --port 1", "get k --prot 1", "--id 1 get k", "--port 1 demo"] {
+    assert!(error.contains("use 'raftkv bench http://HOST:PORT'"), "{error}");
+    for typed in ["--host kv1", "inspect --port 1", "get k --prot 1", "--port 1 demo"] {
         let error = parse(typed).expect_err(typed);
         assert!(!error.contains("--endpoints"), "{typed}: {error}");
     }
@@ -373,6 +368,10 @@ fn client_variables_are_protective_and_not_empty() {
         let mut nested = command.get_subcommands().flat_map(clap::Command::get_arguments);
         assert!(nested.all(|flag| flag.get_env().is_none()), "{command}: make a flag with a variable global");
         for flag in command.get_arguments().filter(|flag| flag.get_id() != "endpoints") {
+            // The command itself reads the variables of credentials.
+            if FlagKind::of(flag).is_credential {
+                continue;
+            }
             let Some(variable) = flag.get_env() else { continue };
             let error = |typed: &[&str], value: &str| {
                 let args = ["raftkv", command.get_name()].iter().chain(typed).map(OsString::from).collect();

@@ -12,8 +12,7 @@ use std::{env, io};
 
 use clap::Args;
 use raftkv_config::VALUE_BYTES_MAX;
-use raftkv_config::values::{bytes, duration, number, value};
-use raftkv_log::ClientUrl;
+use raftkv_config::values::{bytes, duration, number, peer_url, value};
 use serde::Serialize;
 
 use crate::error::{CommandError, Result};
@@ -223,7 +222,6 @@ impl Bench {
 }
 
 fn endpoint(text: &str) -> Result<String, String> {
-    // A pasted URL often ends with a slash.
-    let url = ClientUrl::parse(text.strip_suffix('/').unwrap_or(text)).map(|url| url.to_string());
+    let url = peer_url(text).map(|url| url.to_string());
     url.map_err(|_| "use http://HOST:PORT or https://HOST:PORT, for example http://127.0.0.1:9121".to_owned())
 }

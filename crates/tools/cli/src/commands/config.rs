@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use clap::Args;
+use raftkv_base::message::printable;
 use raftkv_config::sources::{RawSetting, SettingSource};
 use raftkv_config::{Config, Shares};
 use raftkv_tls::{Keyring, PeerNames, SECRET_VARIABLE, SecretSource};
@@ -50,7 +51,7 @@ impl ShowConfig {
             Err(error @ raftkv_tls::Error::SecretAsPath) => Err(CommandError::usage(error)),
             // Print the settings anyway, because they show where the wrong value is set.
             Err(error) => {
-                succeed(lines.join("\n")).unwrap_or_else(warn);
+                succeed(printable(&lines.join("\n"))).unwrap_or_else(warn);
                 Err(error.into())
             }
         }

@@ -17,7 +17,7 @@ pub struct Get {
     #[arg(long, conflicts_with = "stale")]
     prefix: bool,
 
-    /// Print the value at a revision, an RFC 3339 time, or a duration ago such as 10m
+    /// Print the value at a revision, a time with a zone, or a duration ago such as 10m
     #[arg(long, alias = "revision", value_name = "MOMENT", value_parser = MomentArg::parse)]
     at: Option<MomentArg>,
 

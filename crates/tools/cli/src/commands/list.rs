@@ -47,7 +47,7 @@ pub struct List {
     #[arg(long, value_name = "N", conflicts_with = "count")]
     limit: Option<usize>,
 
-    /// List the keys at a revision, an RFC 3339 time, or a duration ago such as 10m
+    /// List the keys at a revision, a time with a zone, or a duration ago such as 10m
     #[arg(long, alias = "revision", value_name = "MOMENT", value_parser = MomentArg::parse, conflicts_with = "count")]
     at: Option<MomentArg>,
 

@@ -2,7 +2,9 @@
 
 use clap::{Args, Subcommand};
 use raftkv_base::counted;
+use raftkv_base::message::quote;
 use raftkv_client::{Client, Error, Member as Listed};
+use raftkv_config::values::peer_url;
 use raftkv_log::status::MemberHealth;
 use raftkv_log::{MemberId, PeerUrl};
 use raftkv_store::verdict::tolerated_failures;
@@ -27,7 +29,8 @@ pub enum MemberCommand {
     /// the name in the new member's peer certificate.
     Add {
         /// The member's peer URL, like http://10.0.0.4:9021
-        url: String,
+        #[arg(value_parser = peer_url)]
+        url: PeerUrl,
         /// Add a learner, which replicates the log but does not vote until it is promoted
         #[arg(long)]
         learner: bool,
@@ -48,7 +51,8 @@ pub enum MemberCommand {
         #[command(flatten)]
         member: MemberIdArg,
         /// The new peer URL, like http://10.0.0.4:9021
-        url: String,
+        #[arg(value_parser = peer_url)]
+        url: PeerUrl,
     },
     /// Promote a learner to a voter
     Promote(MemberIdArg),
@@ -70,10 +74,11 @@ impl ClientCommand for CommandGroup<MemberCommand> {
         let id = match self.command {
             MemberCommand::List => return list(client, out).await,
             MemberCommand::Add { url, learner } => {
+                let url = url.to_string();
                 let id = client.add_member(&url, learner).await?;
                 let known = join_url(&url, client).await;
                 let secret = if known.starts_with("https:") { " --secret-file FILE" } else { "" };
-                let command = format!("raftkv{secret} --join {known} --advertise-peer {url}");
+                let command = format!("raftkv{secret} --join {} --advertise-peer {}", quote(known), quote(url));
                 let plain = format!("member {id} added; start it on its machine with: {command}");
                 return out.result(&json!({ "id": id }), &plain);
             }
@@ -83,7 +88,7 @@ impl ClientCommand for CommandGroup<MemberCommand> {
                 id
             }
             MemberCommand::Update { member: MemberIdArg { id }, url } => {
-                client.update_member(id, &url).await?;
+                client.update_member(id, &url.to_string()).await?;
                 id
             }
             MemberCommand::Promote(MemberIdArg { id }) => {

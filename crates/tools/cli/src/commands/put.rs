@@ -1,39 +1,53 @@
 //! `raftkv put`.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use raftkv_base::text::read_limited;
 use raftkv_client::{Client, Condition};
+use raftkv_config::VALUE_BYTES_MAX;
 use raftkv_config::values::duration;
 use serde_json::json;
 
 use super::{ClientCommand, CommandError, Printer, Result};
-use crate::client::{TTL_MAX, TTL_MIN, content, lease_id};
+use crate::client::{TTL_MAX, TTL_MIN, lease_id, read_input};
+
+const USAGE: &str = "raftkv put [OPTIONS] <KEY> <VALUE>\n       raftkv put [OPTIONS] <KEY> --file <FILE>";
 
 /// Write a key
 ///
 /// Examples:
 ///   Write a value, or the contents of a file:
 ///     raftkv put greeting hello
-///     raftkv put config @app.toml
+///     raftkv put config --file app.toml
 ///   Write any value as it is:
 ///     raftkv put handle -- "$value"
 ///   Write a new key that expires:
 ///     raftkv put job me --if-absent --ttl 30s
 #[derive(Debug, Args)]
-#[command(verbatim_doc_comment, alias = "set")]
+#[command(verbatim_doc_comment, alias = "set", override_usage = USAGE)]
 pub struct Put {
     /// The key, 1 to 4096 bytes
-    key: String,
+    #[arg(required_unless_present = "escaped")]
+    key: Option<OsString>,
 
-    /// The value, @FILE to read it from a file, or - for stdin
+    /// The value. Put -- before it if it may start with - or @
     ///
     /// The server's --max-value-bytes limits its size, to 1.5 MiB by default.
-    #[arg(allow_negative_numbers = true)]
-    value: OsString,
+    #[arg(allow_negative_numbers = true, required_unless_present_any = ["escaped", "file"])]
+    value: Option<OsString>,
 
-    /// Write VALUE as it is, even if it is - or starts with @. A -- before the value implies this
+    /// The arguments after --: the value, or the key and the value
+    #[arg(last = true, hide = true)]
+    escaped: Vec<OsString>,
+
+    /// Write the contents of this file unchanged, or stdin for -
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["value", "literal"])]
+    file: Option<PathBuf>,
+
+    /// Write VALUE even if it is - or starts with @. A -- before the value implies this
     #[arg(long)]
     literal: bool,
 
@@ -79,9 +93,9 @@ impl When {
 
 impl ClientCommand for Put {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
-        let value = if self.literal { self.value.into_encoded_bytes() } else { read_value(&self.value)? };
+        let (key, value) = self.key_and_value()?;
         let condition = if self.if_absent { Some(Condition::Absent) } else { self.when.condition() };
-        let mut put = client.put(&self.key, value);
+        let mut put = client.put(&key, value);
         if let Some(condition) = condition {
             put = put.when(condition);
         }
@@ -92,15 +106,32 @@ impl ClientCommand for Put {
             put = put.lease(lease);
         }
         let revision = put.await?;
-        out.result(&json!({ "key": self.key, "mod_revision": revision }), "")
+        out.result(&json!({ "key": key, "mod_revision": revision }), "")
     }
 }
 
-/// Like [`content`], with a tip for a value such as `@daily` that was not meant as a file.
-fn read_value(argument: &OsStr) -> Result<Vec<u8>> {
-    let tip = "to write the argument itself, put '--' before it";
-    match content(argument) {
-        Err(error) if argument != "-" => Err(CommandError::Usage(format!("{error}\n  tip: {tip}"))),
-        read => read,
+impl Put {
+    fn key_and_value(&self) -> Result<(String, Vec<u8>)> {
+        // Older scripts name a file or stdin in these ways, and must not store the name instead.
+        let is_ambiguous = |value: &OsString| value == "-" || value.as_encoded_bytes().starts_with(b"@");
+        if !self.literal && self.value.as_ref().is_some_and(is_ambiguous) {
+            return Err(CommandError::usage(
+                "a value that is - or starts with @ is ambiguous. To write the value itself, put '--' before it. To \
+                 read a file, use '--file FILE', or '--file -' for stdin",
+            ));
+        }
+        let words = Vec::from_iter(self.key.iter().chain(&self.value).chain(&self.escaped));
+        let (key, value) = match (&words[..], &self.file) {
+            ([key, value], None) => (key, value.as_encoded_bytes().to_vec()),
+            ([key], Some(file)) => (key, read_input(file, |input| read_limited(input, VALUE_BYTES_MAX))?),
+            _ => {
+                return Err(CommandError::usage(
+                    "put takes a key, and either a value or --file; quote a value with spaces, and put all flags \
+                     before '--'",
+                ));
+            }
+        };
+        let key = key.to_str().ok_or_else(|| CommandError::usage("the key is not valid UTF-8"))?;
+        Ok((key.to_owned(), value))
     }
 }

@@ -11,6 +11,8 @@ use raftkv_backup::etcd_snapshot::{self, LoadedSnapshot};
 use raftkv_backup::restore::{self, FirstRevision};
 use raftkv_backup::{LocalBackup, LocalChain, Location, etcd_directory, member_directory};
 use raftkv_base::FileLock;
+use raftkv_base::message::quote;
+use raftkv_base::typed_path;
 use raftkv_config::CLUSTER_DEFAULT;
 use raftkv_log::{Member, MemberId, PeerUrl};
 use raftkv_store::backup::State;
@@ -69,7 +71,7 @@ pub fn next_steps(data_dir: &Path) -> String {
     format!(
         "start this member with its usual flags and --data-dir {}.\nOn each other member, {preparation}, and start it \
          once this one is ready. If its directory looks different, see \"Rejoining\" in `raftkv restore --help`.",
-        data_dir.display()
+        quote(typed_path::shown(data_dir))
     )
 }
 
@@ -93,7 +95,7 @@ pub struct Restore {
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
 
-    /// Restore to a revision, an RFC 3339 time, or a duration ago such as 10m [default: the newest
+    /// Restore to a revision, a time with a zone, or a duration ago such as 10m [default: the newest
     /// state]
     #[arg(long, value_name = "MOMENT", value_parser = MomentArg::parse)]
     to: Option<MomentArg>,

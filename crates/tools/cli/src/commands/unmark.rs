@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use raftkv_backup::member_directory::find_store;
+use raftkv_base::typed_path;
 use raftkv_log::{Remedy, offline};
 
 use crate::confirm::Confirmation;
@@ -38,7 +39,8 @@ pub struct Unmark {
 impl Unmark {
     pub fn run(self) -> Result<()> {
         let store = find_store(&self.data_dir).map_err(CommandError::Failed)?;
-        let data_dir = self.data_dir.display();
+        let data_dir = typed_path::shown(&self.data_dir);
+        let data_dir = data_dir.display();
         let marked = match offline::marked(&store).map_err(CommandError::failed)? {
             // This mark comes from an interrupted operation, such as a restore. The operator must
             // finish the operation instead of clearing the mark.

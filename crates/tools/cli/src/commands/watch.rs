@@ -1,22 +1,28 @@
 //! `raftkv watch`.
 
 use std::ffi::{OsStr, OsString};
+use std::future::pending;
 use std::io::{self, Write};
+use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use clap::Args;
-use raftkv_client::{Client, Event};
+use raftkv_client::{Client, Error, Event, Update};
 use rustix::process::Signal;
+use tokio::io::Interest;
+use tokio::net::unix::pipe::Sender;
 use tokio::task::spawn_blocking;
 
 use super::lock::forwarded_signals;
 use super::{ClientCommand, CommandError, Printer, Result};
+use crate::client::reload;
 use crate::error::warn;
 use crate::keys::{self, OneKey};
 use crate::process_group::ProcessGroup;
+use crate::security::Security;
 
 const EXAMPLES: &str = "\
 COMMAND runs once for each change, in order. It gets the new value on stdin, and the variables RAFTKV_EVENT (put or
@@ -53,15 +59,25 @@ pub struct Watch {
     /// Run this command instead of printing
     #[arg(last = true)]
     command: Vec<OsString>,
+
+    #[arg(skip)]
+    security: Option<Security>,
 }
 
 impl ClientCommand for Watch {
     const ALLOWS_TRUNCATION: bool = true;
 
+    fn keep_security(&mut self, security: &Security) {
+        self.security = Some(security.clone());
+    }
+
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let mut running = None;
         if self.command.is_empty() {
-            return self.follow(client, out, &mut running).await;
+            return tokio::select! {
+                outcome = self.follow(client, out, &mut running) => outcome,
+                () = reader_gone() => Ok(()),
+            };
         }
         let mut signals = forwarded_signals().map_err(CommandError::Runtime)?;
         let signal = tokio::select! {
@@ -76,6 +92,36 @@ impl ClientCommand for Watch {
             group.wait_empty(STOP_GRACE).await;
         }
         Err(die_by(signal))
+    }
+}
+
+/// Waits until stdout is a pipe or a socket whose reader has exited, as `head -n 1` does. A write
+/// would find that out only at the next change.
+async fn reader_gone() {
+    // A regular file cannot be polled, and has no reader to lose.
+    if let Ok(stdout) = io::stdout().as_fd().try_clone_to_owned().and_then(Sender::from_owned_fd_unchecked) {
+        while let Ok(state) = stdout.ready(Interest::WRITABLE).await {
+            if state.is_write_closed() {
+                return;
+            }
+            // This makes tokio wait for the next change of the state.
+            stdout.try_io(|| Err::<(), _>(io::ErrorKind::WouldBlock.into())).ok();
+        }
+    }
+    pending().await
+}
+
+/// Waits for the next update. A watch may outlive its secret or its certificates, so it reads their
+/// files again after a failed handshake. A second failure in a row is final.
+async fn next(watch: &mut raftkv_client::Watch, client: &Client, security: Option<&Security>) -> Result<Update> {
+    loop {
+        match (watch.next().await, security) {
+            (Err(error @ Error::Handshake(..)), Some(security)) => {
+                warn(format_args!("{error}; reloading the secret and the certificates"));
+                watch.reconnect(&reload(client, security)?).await?;
+            }
+            (update, _) => return Ok(update?),
+        }
     }
 }
 
@@ -104,7 +150,7 @@ impl Watch {
         keys::warn_if_prefix(client, &range).await;
         let mut is_first = true;
         loop {
-            let update = watch.next().await?;
+            let update = next(&mut watch, client, self.security.as_ref()).await?;
             if update.is_reset && !is_first {
                 warn(format_args!(
                     "the watch cannot resume, and may have missed changes; reporting all watched keys again as of \

@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::fs;
 
+use raftkv_base::{text, typed_path};
 use raftkv_config::DeferredLogLine;
 use raftkv_config::sources::Variables;
+use raftkv_config::values::boolean;
+use serde::Deserialize;
 use yaml_serde::Value as Yaml;
 
 use super::table::{EtcdSetting, SETTINGS};
@@ -59,7 +61,7 @@ impl Values {
     /// negative number for no limit.
     pub fn number(&self, name: &str) -> Result<Option<u64>, String> {
         let Some(value) = self.get(name) else { return Ok(None) };
-        let number: i128 = value.text.parse().map_err(|_| value.invalid("use an integer"))?;
+        let number: i128 = value.text.replace('_', "").parse().map_err(|_| value.invalid("use an integer"))?;
         if number <= 0 {
             return Ok(None);
         }
@@ -78,11 +80,7 @@ impl Values {
     fn set(&mut self, setting: &'static EtcdSetting, text: &str, place: String) -> Result<(), String> {
         let mut value = SettingValue { setting, text: text.to_owned(), place };
         if setting.is_boolean {
-            value.text = match text.to_ascii_lowercase().as_str() {
-                "1" | "t" | "true" | "y" | "yes" | "on" => true.to_string(),
-                "0" | "f" | "false" | "n" | "no" | "off" => false.to_string(),
-                _ => return Err(value.invalid("use true or false")),
-            };
+            value.text = boolean(text).map_err(|why| value.invalid(why))?.to_string();
         }
         if text.is_empty() {
             self.0.remove(setting.name);
@@ -212,17 +210,13 @@ fn read_variables(variables: &Variables, notices: &mut Vec<DeferredLogLine>) -> 
 }
 
 fn read_file(path: &str, notices: &mut Vec<DeferredLogLine>) -> Result<Values, String> {
-    let text =
-        fs::read_to_string(path).map_err(|error| format!("cannot read the configuration file {path}: {error}"))?;
-    let invalid = |error| format!("{path} is not valid YAML: {error}");
-    let mut document: Yaml = yaml_serde::from_str(text.trim_start_matches('\u{feff}')).map_err(invalid)?;
-    document.apply_merge().map_err(invalid)?;
+    let document = read_yaml(path, notices)?;
     let mut values = Values::default();
     for (key, value) in entries(&document, path)? {
         let place = format!("{key} in {path}");
-        if let Some(prefixes) = section_prefixes(key) {
-            read_section(key, value, prefixes, path, &mut values)?;
-        } else if let Some(setting) = EtcdSetting::find(key) {
+        if let Some(prefixes) = section_prefixes(&key) {
+            read_section(&key, value, prefixes, path, &mut values)?;
+        } else if let Some(setting) = EtcdSetting::find(&key) {
             let text = to_text(value, &place)?;
             if !text.is_empty() {
                 values.set(setting, &text, place)?;
@@ -234,6 +228,23 @@ fn read_file(path: &str, notices: &mut Vec<DeferredLogLine>) -> Result<Values, S
         }
     }
     Ok(values)
+}
+
+/// Reads the first document of a file. Like etcd, it converts YAML to JSON, where the last of two
+/// equal keys counts.
+fn read_yaml(path: &str, notices: &mut Vec<DeferredLogLine>) -> Result<Yaml, String> {
+    let text = text::read_to_string(path.as_ref()).map_err(|error| {
+        format!("cannot read the configuration file {}: {error}", typed_path::shown(path.as_ref()).display())
+    })?;
+    let invalid = |error| format!("{path} is not valid YAML: {error}");
+    let mut documents = yaml_serde::Deserializer::from_str(&text).map(serde_json::Value::deserialize);
+    let json = documents.next().transpose().map_err(invalid)?;
+    if documents.any(|document| !matches!(document, Ok(serde_json::Value::Null))) {
+        notices.push(DeferredLogLine::Warning(format!("ignoring the lines after `---` in {path}, as etcd does")));
+    }
+    let mut document = yaml_serde::to_value(json).map_err(invalid)?;
+    document.apply_merge().map_err(invalid)?;
+    Ok(document)
 }
 
 /// Adds the settings of a section, such as `peer-transport-security`, to `values`.
@@ -264,10 +275,13 @@ fn section_prefixes(key: &str) -> Option<&'static [&'static str]> {
     }
 }
 
-fn entries<'a>(mapping: &'a Yaml, place: &str) -> Result<Vec<(&'a str, &'a Yaml)>, String> {
+/// Returns the entries of a mapping, with keys in lower case, because etcd ignores their case.
+fn entries<'a>(mapping: &'a Yaml, place: &str) -> Result<Vec<(String, &'a Yaml)>, String> {
     let entries = match mapping {
         Yaml::Null => Some(Vec::new()),
-        Yaml::Mapping(entries) => entries.iter().map(|(key, value)| Some((key.as_str()?, value))).collect(),
+        Yaml::Mapping(entries) => {
+            entries.iter().map(|(key, value)| Some((key.as_str()?.to_ascii_lowercase(), value))).collect()
+        }
         _ => None,
     };
     entries.ok_or_else(|| format!("{place} must have YAML lines like `key: value`"))
@@ -278,11 +292,52 @@ fn to_text(value: &Yaml, place: &str) -> Result<String, String> {
     match value {
         Yaml::Null => Ok(String::new()),
         Yaml::String(text) => Ok(text.clone()),
-        Yaml::Number(number) => Ok(number.to_string()),
+        // Helm writes a large integer as 8.589934592e+09. An `f64` prints it without an exponent.
+        Yaml::Number(number) => match number.as_f64() {
+            Some(float) if number.is_f64() => Ok(float.to_string()),
+            _ => Ok(number.to_string()),
+        },
         Yaml::Bool(is_on) => Ok(is_on.to_string()),
         Yaml::Sequence(items) => {
             Ok(items.iter().map(|item| to_text(item, place)).collect::<Result<Vec<_>, _>>()?.join(","))
         }
         Yaml::Mapping(_) | Yaml::Tagged(_) => Err(format!("{place} must be a plain value or a list")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read_saved(yaml: &[u8]) -> (Values, Vec<DeferredLogLine>) {
+        let (file, mut notices) = (tempfile::NamedTempFile::new().unwrap(), Vec::new());
+        std::fs::write(&file, yaml).unwrap();
+        (read_file(file.path().to_str().unwrap(), &mut notices).unwrap(), notices)
+    }
+
+    #[test]
+    fn yaml_is_read_as_etcd_reads_it() {
+        let utf16 =
+            Vec::from_iter("\u{feff}quota-backend-bytes: 8000000\r\n".encode_utf16().flat_map(u16::to_le_bytes));
+        for yaml in [
+            &b"quota-backend-bytes: 1\nquota-backend-bytes: 8000000\n"[..],
+            b"quota-backend-bytes: 8e+06",
+            b"quota-backend-bytes: 8.0e+06",
+            b"Quota-Backend-Bytes: 8_000_000",
+            b"---\nquota-backend-bytes: 8000000\n---\n",
+            b"<<: {quota-backend-bytes: 8000000}",
+            &utf16,
+        ] {
+            let (values, notices) = read_saved(yaml);
+            assert_eq!(values.number("quota-backend-bytes"), Ok(Some(8_000_000)), "{}", yaml.escape_ascii());
+            assert!(notices.is_empty(), "{notices:?}");
+        }
+    }
+
+    #[test]
+    fn second_yaml_document_gets_a_warning() {
+        let (values, notices) = read_saved(b"name: a\n---\nname: b\n");
+        assert_eq!(values.text("name"), Some("a"));
+        assert!(format!("{notices:?}").contains("after `---`"), "{notices:?}");
     }
 }

@@ -3,7 +3,7 @@
 use std::fmt::{self, Display};
 use std::net::{Ipv6Addr, TcpListener};
 
-use raftkv_config::values::host_port;
+use raftkv_cluster::{Address, Scheme};
 
 use super::input::Values;
 
@@ -16,17 +16,15 @@ pub struct Url {
 
 impl Url {
     pub fn parse(text: &str) -> Result<Self, &'static str> {
-        const INVALID: &str = "use URLs like http://10.0.0.1:2379, separated by commas";
-        let (scheme, address) = text.trim().split_once("://").ok_or(INVALID)?;
-        let is_https = match scheme.to_ascii_lowercase().as_str() {
-            "http" => false,
-            "https" => true,
-            "unix" | "unixs" => return Err("raftkv does not support Unix sockets; use a port on 127.0.0.1"),
-            _ => return Err(INVALID),
-        };
-        host_port(address).map_err(|_| INVALID)?;
-        let (host, port) = address.rsplit_once(':').ok_or(INVALID)?;
-        Ok(Url { is_https, host: host.to_ascii_lowercase(), port: port.to_owned() })
+        match Address::parse(text) {
+            Ok(Address { scheme: Some(scheme), host, port: Some(port) }) => {
+                Ok(Url { is_https: scheme == Scheme::Https, host, port: port.to_string() })
+            }
+            _ if text.trim().starts_with("unix") => {
+                Err("raftkv does not support Unix sockets; use a port on 127.0.0.1")
+            }
+            _ => Err("use URLs like http://10.0.0.1:2379, separated by commas"),
+        }
     }
 
     /// Returns the URLs of a setting, or none if it is unset.
