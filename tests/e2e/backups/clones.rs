@@ -7,7 +7,7 @@ use serde_json::json;
 use super::archive::{put_archived, schedule};
 use super::checks::wait_check;
 use super::{files, metric, text, timeline, wait_backup, wait_status};
-use crate::harness::{Cluster, Node, copy_dir, wait_for};
+use crate::harness::{Cluster, Node, copy_dir, must_run, wait_for};
 use crate::shell::Shell;
 
 /// Returns a running original, its target, and a copy of its data directory that is not started.
@@ -121,6 +121,7 @@ fn empty_cluster_mentions_the_lost_one() {
     let (shell, node) = (Shell::new(&cluster), &mut cluster.nodes[0]);
     let lost = timeline(node);
     node.wipe();
+    must_run(&["restore", "--empty", "--data-dir", node.dir.to_str().unwrap()]);
     node.start();
     node.wait_reported(&format!("another timeline, {}", &lost[..16]));
     let (_, _, notes) = shell.run("revert --all --from backups --yes");

@@ -14,7 +14,8 @@ use crate::shell::Shell;
 /// Version 0.2 wrote such paths. This version cannot read the files, so their content is arbitrary.
 #[test]
 fn retention_leaves_unreadable_old_files_alone() {
-    let mut cluster = Cluster::new(1);
+    let mut cluster = Cluster::start(1);
+    cluster.nodes[0].kill();
     let target = cluster.root.path().join("backups");
     let hour = "raftkv-3a4095bb00c5ec77-20200101T03";
     let backup = format!("{hour}3404.204Z-i9-r2-afe938e037eac92c.backup");

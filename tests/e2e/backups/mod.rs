@@ -352,7 +352,11 @@ fn failing_target_shows_on_followers_until_fixed() {
     let root = TempDir::new().unwrap();
     let obstacle = root.path().join("obstacle");
     fs::write(&obstacle, "").unwrap();
-    let mut cluster = Cluster::with_flags(3, &["--backup-to", text(&obstacle.join("backups"))]);
+    let mut cluster = Cluster::start(3);
+    for node in &mut cluster.nodes {
+        node.kill();
+        node.set_flags(&["--backup-to", text(&obstacle.join("backups"))]);
+    }
     cluster.start_all();
     let (leader, follower) = (cluster.leader(), cluster.follower());
     let follower = &cluster.nodes[follower];

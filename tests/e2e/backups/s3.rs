@@ -292,7 +292,12 @@ fn secured_cluster_is_restored_after_total_loss() {
     let (is_intact, printed) = s3.run(&["inspect", URL], &[]);
     assert!(is_intact && printed.contains("intact: 2 keys"), "{printed}");
 
-    cluster.start_all();
+    cluster.nodes.iter_mut().for_each(Node::start);
+    cluster.nodes[0].wait_logged(&format!("run `raftkv restore {URL} --data-dir"), 1);
+    cluster.nodes[0].kill();
+    must_run(&["restore", "--empty", "--data-dir", text(&cluster.nodes[0].dir)]);
+    cluster.nodes[0].start();
+    cluster.nodes.iter().for_each(Node::wait_ready);
     let first = wait_backup(&cluster.nodes[0])["url"].as_str().unwrap().to_owned();
     write_until_deleted(&s3, &cluster.nodes[0], &first);
     cluster.nodes.iter_mut().for_each(Node::wipe);

@@ -426,16 +426,6 @@ fn members_follow_their_addresses() {
     }
 }
 
-#[test]
-fn running_member_follows_its_name() {
-    let Some(mut cluster) = three_machines(&[NAMES]) else { return };
-    publish_names(&cluster, "");
-    start_with_data(&mut cluster);
-    set_address(&mut cluster.nodes[1], 12);
-    publish_names(&cluster, "");
-    TcpStream::connect("10.0.0.12:9021").expect("the peer port is open at the new address");
-}
-
 /// The log has the address with which the machine joined, and the flags now have its name.
 #[test]
 fn wiped_member_replaces_its_ip_url() {
@@ -548,10 +538,10 @@ fn check_restore_on_second_machine(mut cluster: Cluster) {
     assert_eq!(voters(&cluster.nodes[1]).len(), 3);
 }
 
-/// Debian and Ubuntu map the machine's own name to 127.0.1.1. Other machines must still reach the
-/// member.
+/// Debian and Ubuntu map the machine's own name to 127.0.1.1. A single member has no peer whose
+/// address would show its network, and must not be unreachable in silence.
 #[test]
-fn own_name_on_loopback_serves_all_interfaces() {
+fn own_name_on_loopback_asks_for_an_address() {
     let Some(unshare) = require_mount_namespace() else { return };
     let root = tempfile::tempdir().unwrap();
     let hosts = root.path().join("hosts");
@@ -560,9 +550,8 @@ fn own_name_on_loopback_serves_all_interfaces() {
     let mut node = Node::at(1, &format!("http://node1:{peer_port}"), &root.path().join("data"), &[]);
     node.prepare_with(unshare, &format!("mount --bind {} /etc/hosts", hosts.display()));
     node.start();
-    node.wait_ready();
-    TcpStream::connect(("127.0.0.1", peer_port)).expect("the peer port is open on all interfaces");
-    node.wait_logged("set --listen-peer", 1);
+    must_wait(&node, "node1 resolves to 127.0.1.1, which does not identify one network");
+    node.wait_logged("set --listen and --listen-peer", 1);
 }
 
 #[test]

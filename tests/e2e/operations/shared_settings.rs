@@ -108,6 +108,8 @@ fn leader_without_target_is_reported_and_adds_no_gap() {
 fn leader_without_target_replaces_an_older_error() {
     let not_a_directory = tempfile::NamedTempFile::new().unwrap();
     let mut cluster = Cluster::with_flags(2, &["--election-ticks=100"]);
+    cluster.start_all();
+    cluster.nodes.iter_mut().for_each(Node::kill);
     cluster.nodes[0].add_flag(&format!("--backup-to={}/backups", not_a_directory.path().display()));
     cluster.start_all();
     let [with_target, without] = &cluster.nodes[..] else { unreachable!() };
