@@ -283,23 +283,31 @@ async fn recover(world: &Shared, host: u64, other: u64) {
 pub async fn restore(world: &Shared, host: u64, other: u64) {
     let acknowledged = lock(world).oracle.permanent_keys.clone();
     let Some(backup) = back_up(world, host).await else { return };
-    let style = {
+    let (style, starts_too_early) = {
         let mut world = lock(world);
         world.repair_hosts();
         world.wipe_all();
+        let style = world.deployment.style;
+        (style, style == Style::ListWithId && host != other && world.rng.bool())
+    };
+    if starts_too_early {
+        bootstrap_before_restore(world, host, other).await;
+    }
+    let preemptions = lock(world).deployment.preemptions;
+    {
+        let mut world = lock(world);
         let disk = world.new_disk(host);
         let state = world.restore(host, &disk, &backup).expect("the restore succeeds");
         world.adopt_cluster(host, &state, acknowledged);
-        world.deployment.style
-    };
+    }
     let has_leader = |directory: &Directory| directory.view.as_ref().is_some_and(|view| view.leader.is_some());
     wait_for(world, "the restored member is ready", |world| has_leader(&world.hosts[&host].directory)).await;
     restart_if_misidentified(world, host).await;
     if style == Style::List {
         return start_all(world);
     }
-    if style == Style::ListWithId && lock(world).rng.bool() {
-        bootstrap_too_late(world, host, other).await;
+    if starts_too_early {
+        wait_for(world, "the early host gives up", |world| world.deployment.preemptions > preemptions).await;
     }
     let alone = lock(world).hosts[&host].disk.fork();
     start_undisturbed(world, host).await;
@@ -336,22 +344,19 @@ async fn roll_back_to_restore(world: &Shared, host: u64, alone: MemoryDisk) {
     lock(world).deployment.interrupts_starts = true;
 }
 
-/// Host `late` misses the restored member, and begins to bootstrap. The other empty hosts have no
-/// DNS, so they cannot bootstrap.
-async fn bootstrap_too_late(world: &Shared, restored: u64, late: u64) {
+/// The empty hosts start before the operator has restored the backup on host `restored`, and host
+/// `early` begins to bootstrap. The others have no DNS, so they cannot bootstrap.
+async fn bootstrap_before_restore(world: &Shared, restored: u64, early: u64) {
     {
         let mut world = lock(world);
         world.repair();
-        world.isolate(restored);
         for host in world.member_hosts() {
-            world.host(host).dns.is_broken = host != late;
+            world.host(host).dns.is_broken = host != early;
         }
     }
     start_all(world);
-    wait_for(world, "the late host bootstraps", |world| world.hosts[&late].process.is_some()).await;
-    let preempted = lock(world).deployment.preemptions;
-    lock(world).net.cut.clear();
-    wait_for(world, "the late host gives up", |world| world.deployment.preemptions > preempted).await;
+    wait_for(world, "the early host bootstraps", |world| world.hosts[&early].process.is_some()).await;
+    lock(world).keep_stopped(restored);
 }
 
 pub async fn back_up(world: &Shared, host: u64) -> Option<Vec<u8>> {
@@ -364,8 +369,8 @@ pub async fn back_up(world: &Shared, host: u64) -> Option<Vec<u8>> {
     Some(file)
 }
 
-/// Pauses the faults until each host has seen the restored member. An empty majority with explicit
-/// IDs, or a first host without a list, would bootstrap a cluster if it missed that member.
+/// Pauses the faults until each host has seen the restored member. A first host without a list would
+/// bootstrap a cluster if it missed that member.
 async fn start_undisturbed(world: &Shared, restored: u64) {
     lock(world).repair();
     let is_up = |world: &World| world.is_up(restored, world.hosts[&restored].generation);
