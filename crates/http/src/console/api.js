@@ -24,9 +24,9 @@ export const logInAgain = () => (pendingLogin ??= askForLogin().then(() => (pend
 
 /** A failed request. `status` is 0 without a response. `outcome` says whether a write was applied. */
 export class ApiError extends Error {
-  constructor(status, { detail, outcome = 'unknown' }) {
+  constructor(status, { detail, code, outcome = 'unknown' }) {
     super(sentence(detail.replace(/^(not applied|outcome unknown): /, '')));
-    Object.assign(this, { status, outcome });
+    Object.assign(this, { status, code, outcome });
   }
 }
 

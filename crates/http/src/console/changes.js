@@ -154,7 +154,7 @@ function historyStart({ revision, time }) {
   return h(
     'p.muted.history-start',
     {},
-    `The history begins after revision ${integer(revision)} (${dateTime(time)}). `,
+    `The history begins at revision ${integer(revision)} (${dateTime(time)}). `,
     'Earlier changes are compacted. To find or undo them in your backups, run ',
     h('code', {}, 'raftkv history --from LOCATION'),
     '.',

@@ -59,7 +59,7 @@ async function previewAndRun(selection) {
   try {
     exclusions = await ask(selection, await dryRun(selection));
   } catch (error) {
-    report(selection, notice('error', explain(error, selection), ' ', undoButton(selection, 'Retry')));
+    report(selection, failure(error, selection));
   }
   enter('idle');
   if (exclusions) await run(selection, exclusions);
@@ -103,7 +103,7 @@ async function run(selection, exclusions, { isRepeat = false } = {}) {
     const isUnknown = isRepeat || error.outcome !== 'not_applied';
     if (!isUnknown) sessionStorage.removeItem(STORAGE_KEY);
     const outcome = isUnknown ? 'It may be incomplete. ' : 'Not applied. ';
-    report(selection, notice('error', outcome, explain(error, selection), ' ', undoButton(selection, 'Retry')));
+    report(selection, failure(error, selection, outcome));
   }
   enter('idle');
 }
@@ -153,9 +153,17 @@ function report(selection, message) {
 
 const describe = ({ revision, prefix }) => `revision ${revision}${prefix ? ` under ${toLabel(prefix)}` : ''}`;
 
+/** A retry starts with a new preview. It cannot help if the history lacks the revision or the room. */
+function failure(error, selection, outcome) {
+  const isFinal = ['compacted', 'history_too_small'].includes(error.code);
+  return notice('error', outcome, explain(error, selection), ' ', !isFinal && undoButton(selection, 'Retry'));
+}
+
 function explain(error, { revision }) {
+  // The server's text names query parameters, which the preview chooses here.
+  if (['undo_blocked', 'conflict'].includes(error.code)) return 'A key or a permission has changed since the preview.';
   const advice = ` If you have backups, run \`raftkv undo ${revision} --from LOCATION\`.`;
-  return error.status === 410 ? error.message + advice : error.message;
+  return error.code === 'compacted' ? error.message + advice : error.message;
 }
 
 // A success needs no further attention in the next view.

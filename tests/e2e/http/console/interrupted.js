@@ -15,9 +15,12 @@ story(async ({ page, see, click, check }) => {
   await see('This undo is not atomic');
 
   const firstWrite = request('GET', `/v1/watch?key=users/100000&revision=${revision + 1}&wait=60s`);
-  await Promise.all([click('Undo 40,000 keys'), firstWrite.then(() => order('kill', 1))]);
-  await see(/[\d,]+ of 40,000 keys/);
-  assert(await page.getByRole('button', { name: 'Undo', exact: true }).isDisabled());
+  await Promise.all([
+    click('Undo 40,000 keys'),
+    firstWrite.then(() => order('kill', 1)),
+    see(/[\d,]+ of 40,000 keys/),
+    page.getByRole('button', { name: 'Undo', exact: true, disabled: true }).waitFor(),
+  ]);
   await outcome('error', 'It may be incomplete.');
   await check('undo-stopped');
 
@@ -31,11 +34,13 @@ story(async ({ page, see, click, check }) => {
   assert(restored > 0 && restored < KEYS, `${restored} keys`);
   await click('Retry');
   await see('An earlier run has undone');
-  await click(`Undo ${(KEYS - restored).toLocaleString('en-US')} keys`);
 
-  // The next page follows the running undo to its end.
-  await see(/[\d,]+ of [\d,]+ keys/);
+  // The member starts the undo and loses its client. The next page learns that it was completed.
+  const held = new Promise((resolve) => page.route('**/v1/undo?*', resolve, { times: 1 }));
+  await click(`Undo ${(KEYS - restored).toLocaleString('en-US')} keys`);
+  const started = await fetch((await held).request().url(), { method: 'POST', headers: { accept: 'application/x-ndjson' } });
+  await started.body.cancel();
   await page.reload();
-  await outcome('ok', 'An earlier run has undone');
+  await outcome('ok', 'An earlier run has undone 40,000 keys.');
   assert.equal(await countKeys('users/'), KEYS);
 }, /Failed to load resource|did not respond/);

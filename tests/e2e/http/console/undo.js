@@ -32,7 +32,7 @@ story(async ({ page, see, click, check }) => {
   // A write after the preview is not overwritten.
   await put('config', 'newer');
   await click('Undo 1 key');
-  await outcome('error', 'Not applied.');
+  await outcome('error', 'Not applied. A key or a permission has changed');
   await click('Retry');
   await outcome('warning', 'Nothing was written. Skipped 1 key changed by a later write.');
   assert.equal(await get('config'), 'newer');
@@ -87,9 +87,9 @@ story(async ({ page, see, click, check }) => {
 
   // This deletion exceeds the history.
   await fillPrefix('huge/', 36, 'h'.repeat(1 << 20));
-  const revision = await deletePrefix('huge/');
+  await deletePrefix('huge/');
   await put('later', 'v');
-  await see(`The history begins after revision ${revision} `);
-  await see('in your backups');
+  await page.getByText('huge/').first().waitFor({ state: 'detached' });
+  await see(/The history begins at revision \d+ .* in your backups/);
   await check('history-start');
 }, /status of (409|410|412)/);
