@@ -88,6 +88,8 @@ fn rollback_needs_a_choice_until_one_is_deleted() {
     let node = &mut copy.nodes[0];
     start_clone(node, &target, "7d");
     wait_status(node, "other_histories", |others| *others == json!([{ "id": abandoned, "is_live": false }]));
+    // A write before the new timeline's first backup would be in no archive file.
+    super::wait_last_gap(node, |gap| gap["until"].is_object());
     node.must_put("owner", "current");
     wait_backup(node);
     wait_check(node);
