@@ -110,8 +110,6 @@ pub enum Error {
 pub enum LeaderError {
     #[error("this member is no longer the leader")]
     Deposed,
-    #[error("the backups have switched to a new timeline during this operation")]
-    NewTimeline,
     #[error(
         "changes were dropped from the backup queue, because it exceeded --history-bytes or a leader had no \
          --backup-to"

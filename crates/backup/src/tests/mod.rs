@@ -4,6 +4,7 @@
 mod chain;
 mod coverage;
 mod json;
+mod planner;
 mod restores;
 mod retention;
 mod storage;

@@ -11,12 +11,13 @@ use std::fmt;
 
 use raftkv_base::counted;
 use raftkv_log::{ClusterId, MemberId};
+use raftkv_store::backup::JournalExtent;
 use raftkv_store::moment::Time;
 use raftkv_store::verdict::{ClusterProblem, ProblemKind};
 use serde::{Deserialize, Serialize};
 
 use super::retention::BackupReceipt;
-use crate::listing::timeline::{Timeline, WriterTokens};
+use crate::listing::timeline::{Head, Timeline, Timelines, WriterTokens};
 use crate::{Checksum, ClusterTimeline, Coverage, DamagedFiles, FileName, Gap, RestorePoint, Span};
 
 /// The record names at most this many damaged files, other timelines and other clusters.
@@ -141,13 +142,36 @@ pub struct FailedAttempt {
 }
 
 impl StatusRecord {
-    /// Parses a record. An unreadable one counts as empty.
+    /// Parses a record. An unreadable one counts as empty, and so has no receipt that could justify
+    /// a deletion.
     pub fn parse(json: &str) -> StatusRecord {
         serde_json::from_str(json).unwrap_or_default()
     }
 
     pub(crate) fn to_json(&self) -> String {
         serde_json::to_string(self).expect("a record is serializable")
+    }
+
+    /// Returns the newest files that this cluster has verified.
+    pub(crate) fn head(&self, journal: JournalExtent) -> Head {
+        let index_of =
+            |file: &Option<WrittenFile>| file.as_ref().and_then(WrittenFile::name).map_or(0, |name| name.index);
+        // The journal queues changes until they are archived, so the archive files reach at least
+        // the start of the journal.
+        let archive_index = index_of(&self.archive).max(journal.start.index);
+        Head { id: self.timeline.id, archive_index, backup_index: index_of(&self.last) }
+    }
+
+    /// Whether these claims show that another cluster has taken over the timeline.
+    pub(crate) fn is_taken(&self, timelines: &Timelines) -> bool {
+        timelines.is_taken(self.timeline.id, &self.tokens)
+    }
+
+    /// Advances the newest restorable moment, unless no backup leads to the newest files.
+    pub(crate) fn update_newest(&mut self) {
+        if self.last.is_some() && !self.has_open_gap() {
+            self.newest = self.newest_files().into_iter().map(RestorePoint::end_of).max();
+        }
     }
 
     pub fn has_open_gap(&self) -> bool {

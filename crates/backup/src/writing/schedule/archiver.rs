@@ -1,28 +1,23 @@
-//! The leader's task that uploads the store's changes as archive files.
+//! The job that uploads the store's changes as an archive file.
 //!
-//! The changes wait in the journal, a queue in the replicated state. Every few seconds, the
-//! leader writes the journal to the target and reads the file back. Then it *releases* those
-//! changes: it proposes a command that removes them from the journal on all members.
-//!
-//! The *record* is the backup status that the leader replicates. The [crate documentation](crate)
-//! defines timelines. A *claim* ([`TimelineClaim`](crate::listing::timeline::TimelineClaim)) is an
-//! entry in the target that names the writer of a timeline.
+//! The changes wait in the journal, a queue in the replicated state. The job writes the journal to
+//! the target and reads the file back. The planner then *releases* those changes: it replicates a
+//! command that removes them from the journal on all members.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{StreamExt, TryStreamExt, stream};
-use raftkv_base::{Backoff, blocking};
+use futures_util::{Stream, StreamExt, TryStreamExt, stream};
+use raftkv_base::blocking;
 use raftkv_log::ClusterId;
-use raftkv_store::backup::{Journal, JournalChange, JournalCopy};
-use tokio::sync::{Mutex, MutexGuard};
-use tokio::time::{Instant, sleep};
+use raftkv_store::backup::{Journal, JournalCopy};
+use tokio::time::sleep;
 use tracing::{debug, warn};
 
-use super::leader::{BACKUP_MISSING, Leader};
-use super::poller::Poller;
-use super::writer::TimelineWriter;
-use super::{JOURNAL_OFF, Scheduler};
+use super::Scheduler;
+use super::jobs::{Archived, Event};
+use super::leader::Leader;
+use super::planner::BACKUP_MISSING;
 use crate::files::file::has_right_size;
 use crate::files::name::{FileName, Hash};
 use crate::formats::archive;
@@ -32,180 +27,64 @@ use crate::storage::target::Target;
 use crate::writing::status::{StatusRecord, WrittenFile};
 use crate::{Checksum, Error};
 
-/// The time between two files. A write should be archived within 10 s, which leaves 5 s for an
-/// election and the upload.
-const INTERVAL: Duration = Duration::from_secs(5);
-
-/// A journal of this size is uploaded early, so that it stays far below its limit.
-pub const FILE_BYTES: u64 = 4 << 20;
-
 /// A larger file is encrypted during its upload, which saves a copy in memory. Its checksum is then
 /// unknown when the upload starts, so the checksum is not part of its name.
 const ENCRYPTED_BYTES_MAX: u64 = 32 << 20;
 
-/// The delay after a failure doubles between these.
-const RETRY_DELAY_MIN: Duration = Duration::from_millis(500);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(8);
-
 /// How many times a member retries a failed upload during its shutdown.
 const STOP_RETRIES: usize = 4;
 
-const DISK_SHORT: &str = "the backup storage was unavailable, and the data disk had no space to queue more changes";
-const TOO_LARGE: &str = "the backup storage was unavailable, and the queued changes exceeded --history-bytes";
+/// Checks that the newest file exists, and uploads any changes after it.
+pub fn archive(leader: &Leader<'_>, record: StatusRecord, precedes_backup: bool) -> impl Stream<Item = Event> {
+    let scheduler = leader.scheduler;
+    let events = async_stream::try_stream! {
+        let target = scheduler.target().await?;
+        let copy = scheduler.source.read_journal().map_err(|error| leader.backup_error(error))?;
+        if lacks_predecessor(target, &record, &copy.journal).await? {
+            yield Event::PredecessorMissing { last: record.last_backup() };
+        }
 
-pub struct Archiver<'a> {
-    leader: &'a Leader<'a>,
-    writer: &'a TimelineWriter<'a>,
-    /// Held from reading the journal until its changes are released, so that each file starts where
-    /// the previous one ends.
-    uploads: Mutex<()>,
+        let has_changes = copy.journal.size_bytes() > 0;
+        if has_changes || precedes_backup {
+            // Always leave room for the next full backup. Only a full backup lets older archive
+            // files expire, so the space could otherwise never be freed.
+            let bytes = copy.journal.size_bytes() + scheduler.source.size_bytes();
+            let files = if has_changes { ARCHIVE_FILES + BACKUP_FILES } else { BACKUP_FILES };
+            scheduler.check_room(target, DiskAmount { bytes, files }).await?;
+        }
+        yield Event::Archived(Ok(upload(leader, target, &record, &copy).await?));
+    };
+    events.map(|event| {
+        leader
+            .report("cannot back up the latest changes", event)
+            .unwrap_or_else(|failure| Event::Archived(Err(failure)))
+    })
 }
 
-impl<'a> Archiver<'a> {
-    pub fn new(leader: &'a Leader<'a>, writer: &'a TimelineWriter<'a>) -> Self {
-        Archiver { leader, writer, uploads: Mutex::new(()) }
+/// Uploads a journal, unless it is empty.
+pub async fn upload(
+    leader: &Leader<'_>,
+    target: &Target,
+    record: &StatusRecord,
+    copy: &JournalCopy,
+) -> Result<Archived, Error> {
+    let end = copy.journal.end();
+    if copy.journal.size_bytes() == 0 {
+        return Ok(Archived { file: None, end });
     }
+    let file = ArchiveFile::new(leader.scheduler, target, leader.cluster_id, record, copy).await?;
+    let checksum = file.put(leader.scheduler, target).await?;
+    let written = leader.success(target, file.name, checksum);
+    debug!(written.url, written.size_bytes, "backed up the latest changes");
+    Ok(Archived { file: Some(written), end })
+}
 
-    pub async fn run(&self) {
-        let mut poller = Poller::new();
-        let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
-        // Changes wait until `upload_at`, unless their size reaches `FILE_BYTES`.
-        let mut upload_at = Instant::now();
-        // An attempt is due at `attempt_at` even without changes. It then only renews the claim on
-        // the timeline, and checks that the newest file exists.
-        let mut attempt_at = Instant::now();
-        loop {
-            poller.until(|| self.needs_upload(upload_at) || Instant::now() >= attempt_at).await;
-            let next = Instant::now() + INTERVAL;
-            match self.upload_current().await {
-                Ok(has_uploaded) => {
-                    attempt_at = next;
-                    if has_uploaded {
-                        upload_at = next;
-                    }
-                    backoff.reset();
-                }
-                Err(error) => {
-                    warn!(%error, "cannot back up the latest changes; retrying");
-                    let failure = self.leader.failure(&error);
-                    *self.leader.archive_error.lock() = Some(failure);
-                    sleep(backoff.next_delay()).await;
-                }
-            }
-        }
-    }
-
-    /// Renews the claim on the timeline while an upload holds up [`Archiver::run`]. On a slow link,
-    /// the cluster would otherwise seem dead to a clone and to `raftkv delete-backups`.
-    pub async fn claim_during_uploads(&self) {
-        loop {
-            sleep(INTERVAL).await;
-            let claim = async { self.writer.claim(self.leader.scheduler.target().await?).await };
-            if self.uploads.try_lock().is_err()
-                && let Err(error) = claim.await
-            {
-                debug!(%error, "cannot update the .timelines file in the backup storage");
-            }
-        }
-    }
-
-    fn needs_upload(&self, due: Instant) -> bool {
-        let bytes = self.leader.scheduler.source.journal().size_bytes;
-        bytes >= FILE_BYTES || (bytes > 0 && Instant::now() >= due)
-    }
-
-    /// Waits for the current upload, and keeps [`Archiver::run`] from starting another.
-    pub async fn lock_uploads(&self) -> MutexGuard<'_, ()> {
-        self.uploads.lock().await
-    }
-
-    /// Returns whether there were changes to upload.
-    async fn upload_current(&self) -> Result<bool, Error> {
-        let scheduler = self.leader.scheduler;
-        let target = scheduler.target().await?;
-        let guard = self.lock_uploads().await;
-        self.writer.claim(target).await?;
-        let copy @ JournalCopy { journal, .. } = &self.leader.read_journal()?;
-        let record = self.leader.record.lock().clone();
-        // A missing file is a loss only if the last backup is still the same. A backup that has
-        // completed meanwhile may have made the file expire.
-        if lacks_predecessor(target, &record, journal).await? && self.leader.record.lock().last == record.last {
-            self.leader.report_lost_files();
-        }
-
-        let has_changes = journal.size_bytes() > 0;
-        if has_changes {
-            // Leave room for the next full backup, too. Only a full backup lets older archive files
-            // expire, so the space could otherwise never be freed.
-            let bytes = journal.size_bytes() + scheduler.source.size_bytes();
-            scheduler.check_room(target, DiskAmount { bytes, files: ARCHIVE_FILES + BACKUP_FILES }).await?;
-        }
-        self.upload(&guard, target, copy).await?;
-        Ok(has_changes)
-    }
-
-    /// Discards the journal if uploads fail or hang, and the log needs its space. Each snapshot
-    /// contains the journal, so a failing target could otherwise fill the disk and stop writes.
-    ///
-    /// The journal is also discarded if uploads fail and the journal has become too large for the
-    /// voters' memory.
-    pub async fn discard_stuck_journal(&self) {
-        let Scheduler { source, log, .. } = self.leader.scheduler;
-        let mut poller = Poller::new();
-        loop {
-            poller.until(|| source.journal().size_bytes >= FILE_BYTES).await;
-            let start = source.journal().start;
-            // Give the upload one interval, unless it fails earlier. A successful upload moves the
-            // start of the journal.
-            let deadline = Instant::now() + INTERVAL;
-            while self.leader.archive_error.lock().is_none() && Instant::now() < deadline {
-                poller.tick().await;
-            }
-
-            let log = log.clone();
-            let state_bytes = self.leader.scheduler.snapshot_bytes();
-            let room = blocking::run(move || Room::measure(log.data_dir(), &log, state_bytes)).await;
-            let has_progressed = source.journal().start != start;
-            if has_progressed {
-                continue;
-            }
-
-            let is_disk_short = room.is_ok_and(|room| room.shortage(DiskAmount::default()).bytes > 0);
-            let reason = if is_disk_short {
-                DISK_SHORT
-            } else if source.is_journal_too_large() && self.leader.archive_error.lock().is_some() {
-                TOO_LARGE
-            } else {
-                continue;
-            };
-            self.leader.open_gap(reason);
-            match self.leader.replicate(JOURNAL_OFF).await {
-                Ok(()) => warn!(
-                    "dropped changes from the backup queue: {reason}; the backups have a gap until the next full \
-                     backup"
-                ),
-                Err(error) => debug!(%error, "cannot clear the backup queue; retrying"),
-            }
-        }
-    }
-
-    /// Uploads a journal. The caller must have read it while holding the guard.
-    pub async fn upload(&self, _guard: &MutexGuard<'_, ()>, target: &Target, copy: &JournalCopy) -> Result<(), Error> {
-        let leader = self.leader;
-        let journal = &copy.journal;
-        if journal.size_bytes() > 0 {
-            let record = leader.record.lock().clone();
-            let file = ArchiveFile::new(leader.scheduler, target, leader.cluster_id, &record, copy).await?;
-            let checksum = file.put(leader.scheduler, target).await?;
-            let success = leader.success(target, file.name, checksum);
-            debug!(success.url, success.size_bytes, "backed up the latest changes");
-            leader.record.lock().archive = Some(success);
-            leader.update_newest();
-            leader.replicate(JournalChange::Release(journal.end())).await?;
-        }
-        *leader.archive_error.lock() = None;
-        Ok(())
-    }
+/// Finds out whether the log lacks the space for snapshots that contain the journal.
+pub async fn measure_disk(scheduler: &Scheduler) -> Event {
+    let log = scheduler.log.clone();
+    let state_bytes = scheduler.snapshot_bytes();
+    let room = blocking::run(move || Room::measure(log.data_dir(), &log, state_bytes)).await;
+    Event::DiskMeasured { is_short: room.is_ok_and(|room| room.shortage(DiskAmount::default()).bytes > 0) }
 }
 
 /// Uploads the journal during a member's shutdown, without releasing the changes.
@@ -281,7 +160,7 @@ impl ArchiveFile {
             keys: *keys,
             ..archive::name(cluster_id, journal.start(), journal.end())
         };
-        let previous = scheduler.read_record().archive.as_ref().and_then(WrittenFile::name);
+        let previous = record.archive.as_ref().and_then(WrittenFile::name);
         let mut parts = archive::encode(journal, previous);
         if journal.size_bytes() <= ENCRYPTED_BYTES_MAX || !name.is_encrypted {
             let stored = scheduler.encrypt(name, stream::iter(parts).map(Ok))?.try_collect().await;

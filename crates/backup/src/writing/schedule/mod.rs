@@ -2,23 +2,29 @@
 //! every member shows the outcome.
 //!
 //! ```text
-//! full_backups.rs  takes one backup per interval, and one after each gap
-//! archiver.rs      uploads the journal every few seconds, and at a clean stop
-//! writer.rs        claims the timeline before each upload
-//! checker.rs       lists the target, records what it can restore, and applies the retention
-//! verifier.rs      reads the files again
-//! leader.rs        what they share during a term
-//! poller.rs        how they wait
-//! target_check.rs  checks on every voter that it sees the same target
+//! planner/         owns the record, and decides what the leader does next
+//! jobs.rs          the jobs that the planner returns, and the events that it takes
+//! driver.rs        runs those jobs during a term:
+//!   writer.rs        claims the timeline
+//!   archiver.rs      uploads the journal, also at a clean stop
+//!   full_backups.rs  takes a full backup
+//!   checker.rs       lists the target, and deletes files
+//!   verifier.rs      reads the files again
+//!   leader.rs        what all jobs know about the term
+//! observer.rs      shows the status on every member
+//! target_check.rs  checks that a follower sees the leader's target
 //! ```
 //!
 //! The [crate documentation](crate) defines the target, the journal, the record and gaps.
 
 mod archiver;
 mod checker;
+mod driver;
 mod full_backups;
+pub(crate) mod jobs;
 mod leader;
-mod poller;
+mod observer;
+pub(crate) mod planner;
 mod target_check;
 mod verifier;
 mod writer;
@@ -28,35 +34,27 @@ use std::time::Duration;
 use std::{io, thread};
 
 use bytesize::ByteSize;
-use parking_lot::Mutex;
 use raftkv_log::DiskUsage;
 use raftkv_store::backup::{BackupSource, JournalChange, ServiceError};
 use raftkv_store::moment::Time;
 use raftkv_store::settings::{BACKUP_RECIPIENTS, BACKUP_TO};
-use raftkv_store::verdict::ClusterProblem;
 use tokio::sync::OnceCell;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Interval, MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
-use self::archiver::Archiver;
-use self::checker::Checker;
-use self::full_backups::FullBackups;
-use self::leader::Leader;
-use self::poller::{PollTrigger, Poller};
-use self::target_check::TargetCheck;
-pub(crate) use self::writer::TAKEOVER_DELAY;
-use self::writer::TimelineWriter;
-use super::backlog::ArchiveLag;
-use super::policy::find_disagreements;
+pub(crate) use self::planner::TAKEOVER_DELAY;
 use super::status::{BackupStatus, FailedAttempt, StatusRecord};
 use crate::listing::scan::start_of_hour;
 use crate::listing::timeline::WriterTokens;
 use crate::storage::room::DiskAmount;
 use crate::{
-    BackupParts, BackupPolicy, ClusterTimeline, Error, FileName, LeaderError, Location, Metrics, Recipients, Retries,
-    Target,
+    BackupParts, BackupPolicy, ClusterTimeline, Error, FileName, Location, Metrics, Recipients, Retries, Target,
 };
+
+/// How often the schedule looks at the store. The journal changes with every write, so
+/// notifications would cost more than polling.
+const TICK: Duration = Duration::from_millis(250);
 
 /// The timeout for archiving the journal during a graceful shutdown. The whole shutdown may take
 /// 5 s.
@@ -64,9 +62,6 @@ const STOP_TIMEOUT: Duration = Duration::from_millis(4500);
 
 /// How often a leader without a schedule checks that the journal is off.
 const JOURNAL_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-
-/// How often a member checks whether its backups fill the disk of its log.
-const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Stops the journal, and discards its changes.
 const JOURNAL_OFF: JournalChange = JournalChange::Reset { bytes_max: 0 };
@@ -134,17 +129,9 @@ impl Schedule {
     /// Runs the schedule until `stop` is cancelled. Then it archives the last writes that this
     /// member has applied, which needs no quorum and takes less than 5 s.
     pub async fn run(self, source: BackupSource, log: DiskUsage, metrics: Arc<Metrics>, stop: CancellationToken) {
-        let scheduler = Scheduler {
-            schedule: self,
-            source,
-            log,
-            metrics,
-            target: OnceCell::new(),
-            needs_check: PollTrigger::default(),
-            log_lacks_space: PollTrigger::default(),
-            target_problem: Mutex::default(),
-        };
-        stop.run_until_cancelled(scheduler.run()).await;
+        let scheduler = Scheduler { schedule: self, source, log, metrics, target: OnceCell::new() };
+        let lead = scheduler.source.while_leading(|term| driver::lead(&scheduler, term));
+        stop.run_until_cancelled(async { tokio::join!(observer::run(&scheduler), lead) }).await;
         match timeout(STOP_TIMEOUT, archiver::upload_at_stop(&scheduler)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
@@ -231,88 +218,23 @@ async fn report_missing_target(source: &BackupSource, term: u64) -> Result<(), S
     source.replicate(term, &record.to_json(), JournalChange::None).await
 }
 
-/// A running [`Schedule`], with what its tasks share across terms.
+/// Returns a timer whose first tick is immediate.
+fn ticks() -> Interval {
+    let mut ticks = interval(TICK);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    ticks
+}
+
+/// A running [`Schedule`], with its access to the store and the target.
 struct Scheduler {
     schedule: Schedule,
     source: BackupSource,
     log: DiskUsage,
     metrics: Arc<Metrics>,
     target: OnceCell<Target>,
-    /// Set if the target may differ from what the record says about it.
-    needs_check: PollTrigger,
-    /// See [`BackupStatus::log_lacks_space`].
-    log_lacks_space: PollTrigger,
-    /// The result of the last [`TargetCheck`].
-    target_problem: Mutex<Option<ClusterProblem>>,
 }
 
 impl Scheduler {
-    async fn run(&self) {
-        let lead = self.source.while_leading(|term| self.lead(term));
-        tokio::join!(self.observe(), self.observe_disk(), TargetCheck::new(self).run(), lead);
-    }
-
-    /// Copies the replicated record of the backups to the status and the metrics.
-    async fn observe(&self) {
-        let mut poller = Poller::new();
-        let mut backlog = ArchiveLag::default();
-        loop {
-            poller.tick().await;
-            let mut record = self.read_record();
-            // A stopped journal means a gap. A leader without a schedule does not record it, so add
-            // it to this copy.
-            if !self.source.journal().is_recording {
-                record.open_gap(record.newest, &LeaderError::JournalStopped.to_string());
-            }
-            let status = self.schedule.status(&self.source, record);
-            let status = BackupStatus { log_lacks_space: self.log_lacks_space.is_set(), ..status };
-            let mut problems = status.problems(self.source.member());
-            problems.extend(self.source.read_settings(find_disagreements));
-            problems.extend(self.target_problem.lock().clone());
-            if self.source.is_leader() {
-                // The verdict keeps the first problem of a kind, so an error takes precedence.
-                problems.extend(backlog.observe(
-                    self.source.member(),
-                    self.source.journal(),
-                    status.record.last.is_some(),
-                ));
-            } else {
-                backlog = ArchiveLag::default();
-            }
-            self.source.report_problems(problems);
-            self.metrics.show(status);
-        }
-    }
-
-    /// Reports when the log is short of space on a disk that it shares with backups. Followers
-    /// check this too, because they still have the backups that they wrote as the leader.
-    async fn observe_disk(&self) {
-        let Location::Path(path) = &self.schedule.location else { return };
-        loop {
-            match self.is_log_short_beside_backups().await {
-                Ok(false) => self.log_lacks_space.clear(),
-                Ok(true) if self.log_lacks_space.is_set() => {}
-                Ok(true) => {
-                    self.log_lacks_space.set();
-                    warn!(
-                        directory = %path.display(),
-                        "the data disk is almost full, and backups share it; move the backups to another disk"
-                    );
-                }
-                Err(error) => debug!(%error, "cannot check the free space on the data disk"),
-            }
-            sleep(SPACE_CHECK_INTERVAL).await;
-        }
-    }
-
-    async fn is_log_short_beside_backups(&self) -> Result<bool, Error> {
-        let target = self.target().await?;
-        // A member notices an unmount only if it has seen the mount, so followers must look, too.
-        target.check_mounted().await?;
-        let room = target.room(&self.log, self.snapshot_bytes()).await?;
-        Ok(!room.shortage(DiskAmount::default()).is_zero() && !target.clusters().await?.is_empty())
-    }
-
     async fn target(&self) -> Result<&Target, Error> {
         self.target.get_or_try_init(|| Target::open(&self.schedule.location, Retries::Brief)).await
     }
@@ -329,10 +251,6 @@ impl Scheduler {
             earliest = earliest.min(Time(journal.end.unix_millis));
         }
         start_of_hour(earliest)
-    }
-
-    fn policy(&self) -> BackupPolicy {
-        self.source.read_settings(BackupPolicy::in_effect)
     }
 
     /// Returns the replicated record.
@@ -379,26 +297,7 @@ impl Scheduler {
     /// Estimates the size of a snapshot, which also contains the journal. The estimate assumes that
     /// the journal has at least the size that triggers an early upload.
     fn snapshot_bytes(&self) -> u64 {
-        let journal_bytes = self.source.journal().size_bytes.max(archiver::FILE_BYTES);
+        let journal_bytes = self.source.journal().size_bytes.max(planner::FILE_BYTES);
         self.source.size_bytes() + self.source.long_history_bytes() + journal_bytes
-    }
-
-    async fn lead(&self, term: u64) {
-        let leader = Leader::begin(self, term).await;
-        let writer = TimelineWriter::new(&leader);
-        let archiver = Archiver::new(&leader, &writer);
-        let full_backups = FullBackups { leader: &leader, writer: &writer, archiver: &archiver };
-        let checker = Checker { leader: &leader, writer: &writer };
-        // Boxed, because together they would overflow the stack of a debug build.
-        tokio::join!(
-            Box::pin(full_backups.run()),
-            Box::pin(archiver.run()),
-            Box::pin(archiver.claim_during_uploads()),
-            archiver.discard_stuck_journal(),
-            Box::pin(checker.run()),
-            Box::pin(verifier::run(&leader)),
-            Box::pin(verifier::watch_repairs(&leader)),
-            leader.replicate_record(),
-        );
     }
 }

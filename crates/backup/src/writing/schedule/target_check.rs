@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use futures_util::Stream;
 use raftkv_store::verdict::{ClusterProblem, ProblemKind};
 use tokio::time::sleep;
 use tracing::warn;
@@ -28,7 +29,7 @@ enum Lookup {
     Missing,
 }
 
-/// The task that checks this member's backup target.
+/// Checks this member's backup target.
 pub struct TargetCheck<'a> {
     scheduler: &'a Scheduler,
     /// The successful checks since the last problem.
@@ -41,27 +42,30 @@ impl<'a> TargetCheck<'a> {
         TargetCheck { scheduler, successes: 0, consecutive_errors: 0 }
     }
 
-    /// Checks forever, and publishes each result. Logs a problem only when it first appears.
-    pub async fn run(mut self) {
-        loop {
-            sleep(INTERVAL).await;
-            let problem = self.find_problem().await;
-            let mut known = self.scheduler.target_problem.lock();
-            if let (Some(ClusterProblem { cause, action, .. }), None) = (&problem, &*known) {
-                warn!("{cause}; {action}");
-                self.successes = 0;
+    /// Checks forever, and yields each result. Logs a problem only when it first appears.
+    pub fn results(mut self) -> impl Stream<Item = Option<ClusterProblem>> {
+        async_stream::stream! {
+            let mut had_problem = false;
+            loop {
+                sleep(INTERVAL).await;
+                let problem = self.find_problem().await;
+                if let Some(ClusterProblem { cause, action, .. }) = problem.as_ref().filter(|_| !had_problem) {
+                    warn!("{cause}; {action}");
+                    self.successes = 0;
+                }
+                had_problem = problem.is_some();
+                yield problem;
             }
-            *known = problem;
         }
     }
 
     async fn find_problem(&mut self) -> Option<ClusterProblem> {
-        let Scheduler { source, schedule, needs_check, .. } = self.scheduler;
+        let Scheduler { source, schedule, .. } = self.scheduler;
         let id = source.member();
         let record = self.scheduler.read_record();
         let is_voter_with_peers = source.read_settings(|all| all.voters.len() > 1 && all.voters.contains_key(&id));
         // If the leader's own backups fail, the cluster status already reports that problem.
-        if !record.is_working() || !is_voter_with_peers {
+        if !record.is_working() || !is_voter_with_peers || source.is_leader() {
             return None;
         }
 
@@ -69,14 +73,6 @@ impl<'a> TargetCheck<'a> {
         let writer = newest.member;
         let outcome = self.look_for(newest.name()?).await;
         self.consecutive_errors = if outcome.is_err() { self.consecutive_errors + 1 } else { 0 };
-        if source.is_leader() {
-            // Ask the scheduler to check the target and replace the lost file. The followers then
-            // stop reporting it as missing.
-            if matches!(outcome, Ok(Lookup::Missing)) {
-                needs_check.set();
-            }
-            return None;
-        }
         let (cause, action) = match outcome {
             Ok(Lookup::Found) => return None,
             Ok(Lookup::Missing) => {
