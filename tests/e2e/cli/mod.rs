@@ -87,8 +87,8 @@ fn completions_list_all_commands_and_flags() {
 fn invalid_argument_exits_2_and_is_named() {
     for (args, parts) in [
         (&["-id", "0"][..], ["'0' for '--id ", "from 1"]),
-        (&["--cluster", ""], ["'' for '--cluster ", "lacks a URL"]),
-        (&["--cluster", "http://127.0.0.1:9021/"], ["'http://127.0.0.1:9021/' for '--cluster ", "a path"]),
+        (&["--cluster", ""], ["--cluster is empty", "remove it"]),
+        (&["--cluster", "http://127.0.0.1:9021/x"], ["'http://127.0.0.1:9021/x' for '--cluster ", "a path"]),
         (&["--cluster", "http://a:1,http://a:1"], ["--cluster", "listed twice"]),
         (&["--tick", "5 minutes"], ["'5 minutes' for '--tick ", "from 1ms to 10s"]),
         (&["--log-format", "xml"], ["'xml' for '--log-format ", "text, json"]),
@@ -139,7 +139,7 @@ fn invalid_variable_is_named_in_error() {
     for (variable, value) in [
         ("RAFTKV_ID", "0"),
         ("RAFTKV_CLUSTER", "http://a:1/x"),
-        ("RAFTKV_JOIN", "yes"),
+        ("RAFTKV_JOIN", "maybe"),
         ("RAFTKV_PORT", "-1"),
         ("RAFTKV_LISTEN", "9121"),
         ("RAFTKV_LISTEN_PEER", "9021"),

@@ -55,6 +55,7 @@ fn settings_become_the_flags_of_a_server() {
         ("", "--listen-peer=127.0.0.1:2380 --etcd-metrics=true"),
         ("-name x --name=a ETCD_NAME=a ETCD_DATA_DIR=", "--name=a --data-dir=a.etcd"),
         ("RAFTKV_DATA_DIR=volume", "--data-dir=volume"),
+        ("RAFTKV_IMAGE_DATA_DIR=volume", "--data-dir=volume"),
         ("RAFTKV_DATA_DIR=volume ETCD_DATA_DIR=own", "--data-dir=own"),
         (
             "--name=a --initial-cluster=b=http://b:1,a=http://a:2,a=http://a:1",

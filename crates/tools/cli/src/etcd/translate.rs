@@ -1,7 +1,6 @@
 //! Turns etcd's settings into the flags of `raftkv serve`.
 
 use std::cell::LazyCell;
-use std::ffi::OsString;
 use std::fmt::Display;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -9,7 +8,7 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 use raftkv_backup::{etcd_directory, member_directory};
-use raftkv_config::sources::{Variables, variable_for};
+use raftkv_config::sources::Variables;
 use raftkv_config::{Config, DeferredLogLine, Shares, ranges};
 use raftkv_tls::Tls12Suite;
 
@@ -100,8 +99,7 @@ impl Translation<'_> {
     /// Returns the data directory of the member `name`.
     fn data_dir(&self, name: &str, variables: &Variables) -> PathBuf {
         let default_dir = PathBuf::from(format!("{name}.etcd"));
-        // The container image names its volume in this variable.
-        let own_dir = variables.get(&OsString::from(variable_for("data-dir"))).filter(|path| !path.is_empty());
+        let own_dir = raftkv_config::image::data_dir(variables);
         match (self.values.text("data-dir"), own_dir) {
             (Some(path), _) => PathBuf::from(path),
             // If etcd's default directory exists, it may hold data, and overrides the variable.
