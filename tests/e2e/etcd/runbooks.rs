@@ -183,6 +183,21 @@ fn only_a_listed_machine_rejoins_by_itself() {
     machines.wait_logged(2, READY);
 }
 
+/// The machine has a certificate that the cluster accepts, and flags that do not ask for a join.
+#[test]
+fn new_machine_needs_member_add_while_auth_is_on() {
+    let Some(machines) = Machines::new() else { return };
+    let _first = machines.start(0, READY);
+    for line in ["user add root:secret", "user grant-role root root", "auth enable"] {
+        machines.ctl(0, line);
+    }
+    machines.pki.issue("1", &["127.0.0.1", "127.0.0.2"], 2100);
+    let _second = start(machines.pki.dir.path(), "1", &machines.flags(1).replace("existing", "new"));
+    machines.wait_logged(1, "root has not added this machine");
+    machines.ctl(0, &format!("--user root:secret member add 1 --peer-urls {}", machines.peers[1]));
+    machines.wait_logged(1, READY);
+}
+
 #[test]
 fn neither_server_ignores_the_data_of_the_other() {
     let Some(machines) = Machines::new() else { return };

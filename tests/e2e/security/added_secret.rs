@@ -85,6 +85,22 @@ fn removal_of_the_last_plaintext_voter_enables_auth() {
     wait_for("authentication", || is_enabled(&cluster.nodes[0]).then_some(()));
 }
 
+/// Each member records TLS, but stops before it has a quorum.
+#[test]
+fn crash_before_the_first_quorum_still_enables_auth() {
+    let mut cluster = Cluster::start(2);
+    cluster.nodes[0].must_put("k", "v");
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    give_secret(&mut cluster);
+    for node in &mut cluster.nodes {
+        node.start();
+        node.wait_logged("recorded the TLS settings", 1);
+        node.kill();
+    }
+    cluster.start_all();
+    wait_for("authentication", || is_enabled(&cluster.nodes[0]).then_some(()));
+}
+
 /// The member has never recorded TLS, but neither has its directory any data.
 #[test]
 fn member_with_a_new_disk_leaves_auth_off() {

@@ -180,3 +180,25 @@ pub enum DiscoveryError {
     #[error("{0} requires TLS; start this member with the cluster's secret or its certificates")]
     NeedsTls(PeerUrl),
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn known_url_does_not_admit_an_unknown_one() {
+        let url = |host: &str| PeerUrl::parse(&format!("http://{host}:9021")).unwrap();
+        let member = |id, host| Member { id: MemberId(id), urls: vec![url(host)] };
+        let view = ClusterView {
+            members: vec![member(1, "listed")],
+            replaced: vec![ReplacedMember { member: member(2, "replaced"), directory_id: None }],
+            former_members: vec![member(3, "former")],
+            ..ClusterView::default()
+        };
+        for host in ["listed", "replaced", "former"] {
+            assert!(view.expects(&[url(host)]), "{host}");
+        }
+        assert!(!view.expects(&[url("new")]));
+        assert!(!view.expects(&[url("former"), url("new")]), "the machine may respond only at the new URL");
+    }
+}
