@@ -15,9 +15,11 @@ fn forgotten_prefix_gets_a_hint() {
     let cluster = Cluster::start(1);
     let endpoint = cluster.nodes[0].endpoint();
     let stderr = |line: &str| run(&Vec::from_iter(line.split(' ').chain(["--endpoints", &endpoint]))).2;
-    for line in ["put config/db one", "put config/db/port 1", "role add app", "role grant app read logs/ --prefix"] {
+    for line in ["put config/db one", "put config/db/port 1", "role add app"] {
         assert_eq!(stderr(line), "", "{line}");
     }
+    let note = stderr("role grant app read logs/ --prefix");
+    assert!(note.lines().count() == 1 && note.contains("have no effect yet"), "{note}");
     for line in [
         "get config/*",
         "get config/ --stale",

@@ -137,8 +137,8 @@ impl ClientCommand for CommandGroup<RoleCommand> {
             RoleCommand::Grant { role: RoleNameArg { name }, access, selection } => {
                 let permission = Permission { access, keys: selection.keys()? };
                 client.grant_permission(&name, &permission).await?;
-                keys::warn_if_prefix(client, &permission.keys).await;
                 warn_if_disabled(client).await;
+                keys::warn_if_prefix(client, &permission.keys).await;
                 name
             }
             RoleCommand::Revoke { role: RoleNameArg { name }, selection } => {
