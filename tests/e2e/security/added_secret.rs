@@ -85,6 +85,21 @@ fn removal_of_the_last_plaintext_voter_enables_auth() {
     wait_for("authentication", || is_enabled(&cluster.nodes[0]).then_some(()));
 }
 
+#[test]
+fn late_learner_leaves_auth_off() {
+    let mut cluster = Cluster::start(1);
+    cluster.nodes[0].must_put("k", "v");
+    let learner = cluster.new_member(2);
+    block_on(cluster.nodes[0].client().add_member(&cluster.nodes[learner].url(), true)).unwrap();
+    cluster.nodes[learner].start();
+    wait_for("the learner's copy", || cluster.nodes[learner].get("k").ok().filter(|read| read.status == 200));
+    give_secret(&mut cluster);
+    restart(&mut cluster.nodes[0], &[]);
+    block_on(cluster.nodes[0].client().set_auth_enabled(false)).unwrap();
+    restart(&mut cluster.nodes[learner], &["--join"]);
+    assert!(!is_enabled(&cluster.nodes[learner]));
+}
+
 /// Each member records TLS, but stops before it has a quorum.
 #[test]
 fn crash_before_the_first_quorum_still_enables_auth() {

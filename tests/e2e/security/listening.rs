@@ -98,6 +98,15 @@ fn name_behind_nat_asks_for_listen_addresses() {
 }
 
 #[test]
+fn one_usable_peer_url_is_enough() {
+    let Some(mut cluster) = three_machines(&["--advertise-peer=http://kv-0:9021+http://kv-0-b:9021"]) else { return };
+    publish_names(&cluster, "");
+    cluster.nodes[0].start();
+    cluster.nodes[0].wait_ready();
+    cluster.nodes[0].wait_logged("kv-0-b does not resolve", 1);
+}
+
+#[test]
 fn running_member_follows_its_new_address() {
     let Some(mut cluster) = machines_with_public_addresses(&[NAMES]) else { return };
     publish_names(&cluster, "");

@@ -23,6 +23,7 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::time::Duration;
 
+use raftkv_base::message::quote;
 use raftkv_base::{Backoff, blocking};
 use raftkv_channels::{ChangeFailure, Conflict, JoinRequest, JoinerDirectory};
 use raftkv_cluster::discovery::{ClusterView, EmptyDirectory, Report};
@@ -520,7 +521,8 @@ impl<'a, E: Environment> Opener<'a, E> {
                 )
             }
             Ok(Err(ChangeFailure::Conflict(conflict @ Conflict::NotAdded))) => {
-                let why = format!("{conflict}; to admit it, run `raftkv member add {}` as root", request.urls[0]);
+                let url = quote(request.urls[0].to_string());
+                let why = format!("{conflict}; to admit it, run `raftkv member add {url}` as root");
                 return Blocked::Wait(WaitsFor::Operator, why);
             }
             // Clients see the message, and must not take this outcome for that of their own write.

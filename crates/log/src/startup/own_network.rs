@@ -44,28 +44,39 @@ pub struct OwnNetwork {
 }
 
 impl OwnNetwork {
-    /// Finds and publishes the addresses. After an error, the previous ones stay.
+    /// Finds and publishes the addresses. One usable URL is enough, because a member with several
+    /// must survive the failure of a network. After an error, the previous addresses stay.
     pub async fn refresh(&self) -> Result<(), String> {
+        let flags = self.flags;
         let mut found = BTreeSet::new();
+        let mut failure = None;
         for url in self.own_urls.iter().filter(|url| !url.is_loopback()) {
-            let addresses = self.addresses_of(url).await.map_err(|why| {
-                format!(
-                    "cannot tell at which address to listen without TLS, because {why}. Correct that, or set {}",
-                    self.flags
-                )
-            })?;
-            found.extend(addresses);
+            match self.addresses_of(url).await {
+                Ok(addresses) => found.extend(addresses),
+                Err(why) => {
+                    failure = Some(format!(
+                        "cannot tell at which address to listen without TLS, because {why}. Correct that, or set {flags}"
+                    ));
+                }
+            }
         }
+        if found.is_empty() {
+            return failure.map_or(Ok(()), Err);
+        }
+
         let list = Vec::from_iter(found.iter().map(IpAddr::to_string)).join(" and ");
-        if self.addresses.set(found) && !list.is_empty() {
-            info!("accepting plaintext only on loopback and at {list}; for other addresses, set {}", self.flags);
+        if self.addresses.set(found) {
+            info!("accepting plaintext only on loopback and at {list}; for other addresses, set {flags}");
+            if let Some(failure) = failure {
+                warn!("{failure}");
+            }
         }
         Ok(())
     }
 
     /// Keeps the addresses current, so that a member stays reachable when its address changes.
     pub async fn follow(self) {
-        if !self.own_urls.iter().any(PeerUrl::has_name) {
+        if self.own_urls.iter().all(PeerUrl::is_loopback) {
             return;
         }
         loop {
@@ -82,12 +93,19 @@ impl OwnNetwork {
         if resolved.is_empty() {
             return Err(format!("{host} does not resolve"));
         }
+        if let [address] = resolved[..]
+            && !address.is_loopback()
+            && is_own(address)
+        {
+            return Ok([address].into());
+        }
         if !url.has_name() {
-            let addresses = is_own(resolved[0]).then(|| BTreeSet::from_iter(resolved));
-            return addresses.ok_or_else(|| format!("this machine does not have the address {host}"));
+            return Err(format!("this machine does not have the address {host}"));
         }
 
-        let interfaces = interfaces().map_err(|error| format!("the interfaces cannot be listed ({error})"))?;
+        let mut interfaces = interfaces().map_err(|error| format!("the interfaces cannot be listed ({error})"))?;
+        // Within a subnet, prefer the address that the name has.
+        interfaces.sort_by_key(|interface| !resolved.contains(&interface.address));
         if let Some(found) = by_own_name(&resolved, &interfaces) {
             return Ok(found);
         }
@@ -103,11 +121,11 @@ async fn resolve(url: PeerUrl) -> Vec<IpAddr> {
     look_up(&url).await.iter().map(|address| address.ip().to_canonical()).collect()
 }
 
-/// Returns the listen addresses if those of the member's own name lead to exactly one interface.
+/// Returns the listen addresses if those of the member's own name lead to exactly one subnet.
 fn by_own_name(resolved: &[IpAddr], interfaces: &[Interface]) -> Option<BTreeSet<IpAddr>> {
     let found = Vec::from_iter(resolved.iter().filter_map(|ip| interface_for(*ip, interfaces)));
-    let is_one_interface = found.iter().all(|interface| interface.name == found[0].name);
-    (!found.is_empty() && is_one_interface).then(|| with_loopback(&found, resolved))
+    let is_one_subnet = found.iter().all(|interface| found[0].is_in_subnet(interface.address));
+    (!found.is_empty() && is_one_subnet).then(|| with_loopback(&found, resolved))
 }
 
 /// Returns the listen addresses in the subnets of the `others`, the addresses of each other member.
@@ -141,16 +159,12 @@ fn with_loopback(found: &[&Interface], resolved: &[IpAddr]) -> BTreeSet<IpAddr> 
 mod tests {
     use super::*;
 
-    /// Returns the listen addresses of a machine with a private, a floating and a public address.
+    /// Returns the listen addresses of a machine with a private, a floating and two public addresses.
     fn choose(own: &str, others: &[&str]) -> Option<String> {
         let parse = |list: &str| Vec::from_iter(list.split_whitespace().map(|ip| ip.parse::<IpAddr>().unwrap()));
         let interfaces =
-            [("lo", "127.0.0.1", 8), ("wan", "203.0.113.7", 24), ("lan", "10.1.0.7", 24), ("lan", "10.1.0.99", 24)]
-                .map(|(name, address, prefix_bits)| Interface {
-                    name: name.into(),
-                    address: parse(address)[0],
-                    prefix_bits,
-                });
+            [("127.0.0.1", 8), ("203.0.113.7", 24), ("10.1.0.7", 24), ("10.1.0.99", 24), ("2001:db8::7", 64)]
+                .map(|(address, prefix_bits)| Interface { address: parse(address)[0], prefix_bits });
         let others = Vec::from_iter(others.iter().map(|other| parse(other)));
         let found =
             by_own_name(&parse(own), &interfaces).or_else(|| by_other_members(&parse(own), &others, &interfaces));
@@ -165,6 +179,7 @@ mod tests {
             ("10.1.0.3", "10.1.0.7"),
             ("127.0.1.1", "10.1.0.7 127.0.1.1"),
             ("203.0.113.7 10.1.0.7", "10.1.0.7"),
+            ("10.1.0.7 2001:db8::7", "10.1.0.7"),
         ] {
             assert_eq!(choose(own, &["10.1.0.2", "", "203.0.113.7"]).as_deref(), Some(expected), "{own}");
         }

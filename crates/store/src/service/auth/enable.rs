@@ -101,7 +101,9 @@ impl Service {
         if !*is_being_secured {
             return Ok(());
         }
-        if !self.is_auth_enabled() {
+        // A learner may restart long after the voters, and after an operator's `auth disable`.
+        let is_voter = self.log.read_settings(|settings| settings.voters.contains_key(&self.id));
+        if is_voter && !self.is_auth_enabled() {
             let others_require_tls = |settings: &SharedSettings| {
                 settings.voters.iter().all(|(id, announced)| *id == self.id || requires_tls(announced))
             };
