@@ -309,6 +309,7 @@ fn large_undo_checks_permissions_before_it_writes() {
     root.must_run("import keys --allow-incomplete");
     root.must_run("del k/ --prefix");
     let ann = root.with("RAFTKV_USER", "ann").with("RAFTKV_PASSWORD", PASSWORD);
+    ann.must_fail("undo 4 --prefix k/ --dry-run", 1, &["1 key: the user lacks"]);
     let (code, printed, why) = ann.run("undo 4 --prefix k/ --yes");
     assert!(code == Some(1) && printed.contains("skip\tk/b\t") && why.contains("1 key: the user lacks"), "{why}");
     assert_eq!(root.must_run("list --count"), "0\n");
@@ -390,4 +391,22 @@ fn exclude_matches_a_name_and_its_escaped_form() {
         shell.must_run(&format!("revert --all --to 1 --yes --exclude {name}"));
         assert_eq!(shell.must_run(r"get CORP\ann"), "good");
     }
+}
+
+#[test]
+fn mistyped_exclude_does_not_go_unnoticed() {
+    let cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster);
+    shell.must_run("put app/db good");
+    shell.must_fail("revert app/ --prefix --to 1 --yes --exclude db", 2, &["full name"]);
+    assert!(shell.run("undo 2 --dry-run --exclude app/DB").2.contains("matches no key"));
+}
+
+#[test]
+fn revert_reports_a_key_that_has_lost_its_ttl() {
+    let cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster);
+    shell.must_run("put session v --ttl 1h");
+    shell.must_run("put session v");
+    shell.must_fail("revert session --to 2 --yes", 1, &["--exclude-leased"]);
 }

@@ -90,7 +90,7 @@ use crate::command::{Command, Identity, KeyRange, LeaseOption, Op};
 /// The history may always grow to this size, even if its configured limit is lower.
 pub const HISTORY_BYTES_MIN: ReplicatedThreshold<u64> = ReplicatedThreshold { normal: 32 << 20, tiny: 1 << 10 };
 /// The history also keeps at least the size of the live data, divided by this.
-const HISTORY_DIVISOR: u64 = 8;
+pub(crate) const HISTORY_DIVISOR: u64 = 8;
 
 /// Memory overhead per key, not counting the key and value bytes.
 pub const KEY_OVERHEAD_BYTES: u64 = 88;

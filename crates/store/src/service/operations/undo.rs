@@ -13,10 +13,11 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tracing::warn;
 
-use crate::command::{Block, Command, Compare, KeyRange, LeaseOption, Op, Operand, Relation};
+use crate::command::{Block, Command, Compare, KeyRange, LeaseOption, OPS_MAX, Op, Operand, Relation};
 use crate::service::session::Guarded;
 use crate::service::undo::{
-    ChangedKey, Decision, Difference, Policy, Reason, Rules, TXN_KEYS_MAX, Tally, TxnSize, entry, pieces,
+    ChangedKey, Decision, Difference, Policy, Reason, Rules, TXN_KEYS_MAX, Tally, TxnSize, entry, nested_requests,
+    pieces,
 };
 use crate::service::{Caller, Consistency, Error, Revisioned, Session};
 use crate::state::{Change, OpResult, Requirement, State, Version, WorkLimit};
@@ -87,6 +88,8 @@ struct Report {
     tally: Tally,
     skipped: Vec<UndoKey>,
     written: Vec<UndoKey>,
+    /// Whether the retry of a batch has taken two transactions.
+    is_split: bool,
 }
 
 impl Report {
@@ -103,7 +106,7 @@ impl Report {
     }
 
     fn into_result(self, revision: u64) -> UndoResult {
-        let Report { tally, skipped, written } = self;
+        let Report { tally, skipped, written, is_split } = self;
         let by_name = |counts: &BTreeMap<Reason, usize>| counts.iter().map(|(why, keys)| (name(*why), *keys)).collect();
         UndoResult {
             revision,
@@ -113,7 +116,7 @@ impl Report {
             already_undone: tally.already_undone,
             excluded: by_name(&tally.excluded),
             blocked: by_name(&tally.blocked),
-            atomic: tally.is_atomic(TXN_KEYS_MAX.get()),
+            atomic: tally.is_atomic(TXN_KEYS_MAX.get()) && !is_split,
             keys: [skipped, written].concat(),
         }
     }
@@ -314,12 +317,13 @@ impl Session<'_> {
             return Err(UndoError::Conflict);
         }
 
-        // Give each key its own nested transaction. That form is larger, so it takes two requests.
-        for half in batch.chunks(batch.len().div_ceil(2)) {
-            let mut blocks = vec![Block { then: (1..=half.len() as u32).map(Op::Txn).collect(), ..Block::default() }];
-            blocks.extend(half.chunks(1).map(|inverse| block(inverse, value_bytes_max)));
+        let requests = nested_requests(batch, OPS_MAX);
+        report.is_split |= requests.len() > 1;
+        for part in requests {
+            let mut blocks = vec![Block { then: (1..=part.len() as u32).map(Op::Txn).collect(), ..Block::default() }];
+            blocks.extend(part.chunks(1).map(|inverse| block(inverse, value_bytes_max)));
             done = self.transact(blocks, None).await?;
-            for (inverse, result) in half.iter().zip(&done.value.results) {
+            for (inverse, result) in part.iter().zip(&done.value.results) {
                 let is_written = matches!(result, OpResult::Txn(nested) if nested.succeeded);
                 report.add(inverse, if is_written { Decision::Pending } else { Decision::Excluded(Reason::Changed) });
             }

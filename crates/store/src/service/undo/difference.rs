@@ -7,7 +7,7 @@ use raftkv_base::rare_paths::Threshold;
 use raftkv_json_types::ListEntry;
 
 use crate::command::KEY_BYTES_MAX;
-use crate::state::{KEY_OVERHEAD_BYTES, KeyValue, change_history_bytes};
+use crate::state::{HISTORY_DIVISOR, KEY_OVERHEAD_BYTES, KeyValue, change_history_bytes};
 
 /// The most keys that one transaction changes. The store accepts more, but all other writes wait
 /// while a member applies a transaction.
@@ -19,6 +19,9 @@ const TXN_BYTES_MAX: Threshold = Threshold { normal: 4_200_000, tiny: 1000 };
 
 /// The encoded size of a condition and an operation, besides their keys and their value.
 const WRITE_BYTES: usize = 64;
+
+/// The encoded size of a nested transaction, besides its condition and its operation.
+const NESTING_BYTES: usize = 32;
 
 /// `append` can grow a value beyond the size limit of a put, so a former value of the store is
 /// restored by a put and appends. This many pieces cover every value under the default limit.
@@ -112,7 +115,7 @@ pub struct Counts {
     pub created: usize,
     pub updated: usize,
     pub deleted: usize,
-    /// An upper bound on what the writes add to the history.
+    /// An upper bound on the room that the writes need in the history.
     pub history_bytes: u64,
     growth_bytes: i64,
 }
@@ -136,7 +139,10 @@ impl Counts {
         }
         self.history_bytes += change_history_bytes(key_bytes, found, wanted);
         let size = |value_bytes: usize| (key_bytes + value_bytes) as i64 + KEY_OVERHEAD_BYTES.cast_signed();
-        self.growth_bytes += wanted.map_or(0, size) - found.map_or(0, size);
+        let growth_bytes = wanted.map_or(0, size) - found.map_or(0, size);
+        self.growth_bytes += growth_bytes;
+        // The history's limit in a large store is a share of the live data, and shrinks with it.
+        self.history_bytes += growth_bytes.min(0).unsigned_abs() / HISTORY_DIVISOR;
     }
 
     /// Returns the number of writes.
@@ -194,6 +200,14 @@ pub fn batches<T>(items: &[T], keys_max: usize, grow: impl Fn(TxnSize, &T) -> Tx
         batches.push(&items[start..]);
     }
     batches
+}
+
+/// Returns the requests for a batch in which each key has its own nested transaction, so that a
+/// changed key does not stop the others. That form is larger, so a full batch takes two requests.
+pub fn nested_requests<'b, 's>(batch: &'b [Difference<'s>], ops_max: usize) -> Vec<&'b [Difference<'s>]> {
+    let flat = batch.iter().fold(TxnSize::default(), TxnSize::with);
+    let nested = TxnSize { bytes: flat.bytes + flat.keys * NESTING_BYTES, ..flat };
+    if nested.fits(ops_max / 2) { vec![batch] } else { batch.chunks(batch.len().div_ceil(2)).collect() }
 }
 
 #[cfg(test)]

@@ -17,7 +17,9 @@ use std::collections::BTreeMap;
 use raftkv_json_types::ListEntry;
 use serde::{Deserialize, Serialize};
 
-pub use self::difference::{Counts, Difference, TXN_KEYS_MAX, TxnSize, VALUE_PIECES_MAX, batches, entry, pieces};
+pub use self::difference::{
+    Counts, Difference, TXN_KEYS_MAX, TxnSize, VALUE_PIECES_MAX, batches, entry, nested_requests, pieces,
+};
 
 /// A key that the revision has changed, and what is known about it now.
 ///

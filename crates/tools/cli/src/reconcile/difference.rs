@@ -35,10 +35,9 @@ pub async fn compare<'s>(
     Ok((differences, revision))
 }
 
-/// Returns whether a key needs no write. A write can remove a lease, but it cannot copy one, so a
-/// lease that only the source has is no difference. A key that expires already keeps its deadline.
+/// Returns whether a key has the wanted value, and expires if and only if it should. Lease IDs and
+/// deadlines are not compared, because they cannot be copied.
 fn is_equal(source: &Contents, wanted: &ListEntry, found: &ListEntry) -> bool {
-    let expires = found.lease != 0;
-    let has_right_expiry = wanted.lease != 0 || expires == source.ttls.contains_key(&wanted.key);
-    wanted.value == found.value && has_right_expiry
+    let should_expire = wanted.lease != 0 || source.ttls.contains_key(&wanted.key);
+    wanted.value == found.value && should_expire == (found.lease != 0)
 }

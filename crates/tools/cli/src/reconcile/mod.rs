@@ -76,7 +76,8 @@ impl ReconcileOptions {
         }
     }
 
-    /// Fails if an `--exclude` is not one of `keys`, and looks like a prefix of some.
+    /// Fails if an `--exclude` is not one of `keys`, and looks like a prefix of some. Warns about
+    /// any other name that matches nothing, which may be a typo.
     fn check_excludes<'k>(&self, keys: impl Iterator<Item = &'k [u8]> + Clone) -> Result<()> {
         for name in self.exclude.iter().filter(|name| name.ends_with(['/', '*'])) {
             let prefix = name.trim_end_matches('*');
@@ -86,6 +87,9 @@ impl ReconcileOptions {
             if is_prefix && !is_key {
                 return Err(CommandError::Usage(format!("--exclude {name} cannot be a prefix; list each key")));
             }
+        }
+        for name in self.exclude.iter().filter(|name| !keys.clone().any(|key| is_name_of(name, key))) {
+            warn(format_args!("warning: --exclude {name:?} matches no key that this command would change"));
         }
         Ok(())
     }
@@ -152,6 +156,12 @@ impl<'a> Reconcile<'a> {
     /// Compares the cluster with the source, shows the differences, and checks their sizes. Returns
     /// `None` after a dry run.
     pub async fn plan(&self, out: &mut Printer) -> Result<Option<Plan<'a>>> {
+        let is_selected = |name: &&String| self.ranges.iter().any(|range| range.contains(name.as_bytes()));
+        // A name with a backslash may be escaped.
+        if let Some(name) = self.options.exclude.iter().find(|name| !is_selected(name) && !name.contains('\\')) {
+            let why = format!("--exclude {name:?} is not among the selected keys; give the key's full name");
+            return Err(CommandError::Usage(why));
+        }
         let mut found = self.compare().await?;
         let needed_revision = self.saved.map_or(found.revision, |saved| saved.revision);
         let limits = Limits::read(self.client, &self.ranges[0], needed_revision).await?;
@@ -201,6 +211,8 @@ impl<'a> Reconcile<'a> {
         for difference in differences {
             if self.options.excludes(difference.key()) {
                 sorted.excluded.push(difference);
+            } else if self.options.include_leased && lacks_only_lease(&difference) {
+                // No write could remove this difference.
             } else if difference.has_lease() && !self.options.include_leased {
                 // The report names a key only if `--include-leased` would change it.
                 let may_delete = self.deletes && self.source.scope.contains(difference.key());
@@ -246,11 +258,12 @@ impl<'a> Reconcile<'a> {
     /// all or none. Otherwise it leaves out the keys that other clients have changed.
     pub async fn apply(&self, out: &mut Printer, plan: Plan<'a>) -> Result<()> {
         let Plan { differences: mut planned, limits, counts, is_atomic } = plan;
-        if let Some(saved) = self.saved
-            && !is_atomic
-            && counts.history_bytes > limits.history_room_bytes
-        {
-            saved.save(&self.source.entries)?;
+        if let Some(saved) = self.saved.filter(|_| !is_atomic) {
+            // Other clients may have filled the history during the confirmation.
+            let room_bytes = Limits::read(self.client, &self.ranges[0], saved.revision).await?.history_room_bytes;
+            if counts.history_bytes > room_bytes {
+                saved.save(&self.source.entries)?;
+            }
         }
 
         let writes = std::mem::take(&mut planned.writes);
@@ -264,7 +277,7 @@ impl<'a> Reconcile<'a> {
             if is_atomic {
                 writer.write_all(batch).await?;
             } else {
-                writer.write_unchanged(batch).await?;
+                writer.write_unchanged(batch, &limits).await?;
             }
         }
         let (counts, revision, is_undisturbed) = (writer.counts, writer.revision, writer.is_undisturbed);
@@ -332,6 +345,12 @@ impl Differences<'_> {
     fn summary(&self, counts: Counts, is_atomic: bool) -> Summary {
         Summary { counts, leased: self.leased.len(), changed: 0, is_atomic, revision: self.revision }
     }
+}
+
+/// Returns whether a key has its wanted value, but has lost its lease, which cannot be copied.
+fn lacks_only_lease(difference: &Difference<'_>) -> bool {
+    let sides = difference.wanted.zip(difference.found.as_deref());
+    sides.is_some_and(|(wanted, found)| wanted.lease != 0 && wanted.value == found.value)
 }
 
 fn find<'p, 's>(sorted: &'p [Difference<'s>], key: &[u8]) -> Option<&'p Difference<'s>> {

@@ -4,7 +4,7 @@ use bytesize::ByteSize;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use raftkv_base::counted;
 use raftkv_client::{Client, Compare, Error, Op, OpPut, OpResult, Range, Txn};
-use raftkv_store::undo::{Counts, Difference, TXN_KEYS_MAX, TxnSize, batches, pieces};
+use raftkv_store::undo::{Counts, Difference, TXN_KEYS_MAX, TxnSize, batches, nested_requests, pieces};
 
 use crate::error::{CommandError, Result, warn};
 
@@ -16,6 +16,8 @@ pub struct Limits {
     pub value_bytes_max: usize,
     /// The most keys in one transaction.
     pub keys_max: usize,
+    /// The most operations in one transaction.
+    pub ops_max: usize,
     /// How much the history can grow before it drops the revision that the command reads.
     pub history_room_bytes: u64,
 }
@@ -32,6 +34,7 @@ impl Limits {
         Ok(Limits {
             value_bytes_max: page.value_bytes_max,
             keys_max: page.txn_ops_max.min(TXN_KEYS_MAX.get()),
+            ops_max: page.txn_ops_max,
             history_room_bytes: if page.oldest.revision > revision { 0 } else { page.room_bytes },
         })
     }
@@ -93,16 +96,14 @@ pub async fn find_forbidden<'s>(
     {
         match client.txn(&Txn { or_else: batch.iter().map(probe).collect(), ..Txn::new() }).await {
             Ok(_) => {}
-            Err(Error::Forbidden(_)) if batch.len() > 1 => unchecked.extend(halves(batch).rev()),
+            Err(Error::Forbidden(_)) if batch.len() > 1 => {
+                unchecked.extend(batch.chunks(batch.len().div_ceil(2)).rev())
+            }
             Err(Error::Forbidden(_)) => forbidden.extend_from_slice(batch),
             Err(error) => return Err(error),
         }
     }
     Ok(forbidden)
-}
-
-fn halves<T>(items: &[T]) -> impl DoubleEndedIterator<Item = &[T]> {
-    items.chunks(items.len().div_ceil(2))
 }
 
 /// Returns the operation that removes a difference. A put attaches its key to `lease`. Without one,
@@ -131,6 +132,8 @@ pub struct Writer<'a> {
     pub revision: u64,
     /// Whether no other client has written since the start.
     pub is_undisturbed: bool,
+    /// Whether the retry of a batch has taken two transactions.
+    pub is_split: bool,
 }
 
 impl<'a> Writer<'a> {
@@ -141,7 +144,16 @@ impl<'a> Writer<'a> {
         let progress = ProgressBar::new(keys as u64).with_style(style).with_finish(ProgressFinish::AndClear);
         progress.tick();
         let counts = Counts::default();
-        Writer { client, operation, is_write: |_| true, progress, counts, revision, is_undisturbed: true }
+        Writer {
+            client,
+            operation,
+            is_write: |_| true,
+            progress,
+            counts,
+            revision,
+            is_undisturbed: true,
+            is_split: false,
+        }
     }
 
     /// Writes only the keys for which `is_write` holds. The others keep their conditions.
@@ -163,18 +175,23 @@ impl<'a> Writer<'a> {
     }
 
     /// Writes the unchanged keys of a batch, and returns the others.
-    pub async fn write_unchanged<'s>(&mut self, batch: &[Difference<'s>]) -> Result<Vec<Difference<'s>>> {
+    pub async fn write_unchanged<'s>(
+        &mut self,
+        batch: &[Difference<'s>],
+        limits: &Limits,
+    ) -> Result<Vec<Difference<'s>>> {
         let mut changed = Vec::new();
         if self.write_all(batch).await? {
             return Ok(changed);
         }
-        // Give each key its own nested transaction. That form is larger, so it takes two requests.
-        for half in halves(batch) {
-            let then = half.chunks(1).map(|write| Op::Txn(self.conditional(write))).collect();
+        let requests = nested_requests(batch, limits.ops_max);
+        self.is_split |= requests.len() > 1;
+        for part in requests {
+            let then = part.chunks(1).map(|write| Op::Txn(self.conditional(write))).collect();
             let response = self.client.txn(&Txn { then, ..Txn::new() }).await;
             let response = response.map_err(|error| interrupted(self.counts, error))?;
             self.revision = response.revision.unwrap_or(self.revision);
-            for (write, result) in half.chunks(1).zip(response.results) {
+            for (write, result) in part.chunks(1).zip(response.results) {
                 if matches!(result, OpResult::Txn(nested) if nested.succeeded) {
                     self.count(write);
                 } else {

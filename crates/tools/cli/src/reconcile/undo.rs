@@ -55,9 +55,14 @@ pub async fn run(
         changed.is_excluded = options.common.excludes(changed.key());
     }
     let limits = refresh(client, &mut revision, options).await?;
-    let plan = UndoPlan::new(&revision, options, &limits);
+    let writes = UndoPlan::new(&revision, options, &limits).writes();
+    let forbidden = find_forbidden(client, &limits, &writes, Difference::lease_to_attach).await?;
+    for key in Vec::from_iter(forbidden.iter().map(|write| write.key().to_vec())) {
+        revision.find(&key).expect("the write is of this revision").is_forbidden = true;
+    }
 
-    let writes = Vec::from_iter(plan.transactions.iter().flatten().filter(|inverse| inverse.is_write()).cloned());
+    let plan = UndoPlan::new(&revision, options, &limits);
+    let writes = plan.writes();
     report::print(out, &writes, None, is_dry_run)?;
     plan.check(out, is_dry_run)?;
     check_quota(client, plan.tally.counts).await?;
@@ -70,13 +75,7 @@ pub async fn run(
     }
 
     if !writes.is_empty() {
-        let forbidden = find_forbidden(client, &limits, &writes, Difference::lease_to_attach).await?;
-        if forbidden.is_empty() {
-            options.common.confirm(plan.tally.counts)?;
-        }
-        for key in Vec::from_iter(forbidden.iter().map(|write| write.key().to_vec())) {
-            revision.find(&key).expect("the write is of this revision").is_forbidden = true;
-        }
+        options.common.confirm(plan.tally.counts)?;
     }
 
     // Check all keys again. The confirmation may have taken minutes, and each transaction checks
@@ -152,6 +151,10 @@ impl<'r> UndoPlan<'r> {
         plan
     }
 
+    fn writes(&self) -> Vec<Difference<'r>> {
+        self.transactions.iter().flatten().filter(|inverse| inverse.is_write()).cloned().collect()
+    }
+
     /// Prints the keys that cannot be undone, and fails if there are any.
     fn check(&self, out: &mut Printer, is_dry_run: bool) -> Result<()> {
         if self.blocked.is_empty() {
@@ -178,7 +181,7 @@ impl<'r> UndoPlan<'r> {
         let mut writer = Writer::new(client, keys, revision, &restore).only_if(|inverse| inverse.is_write());
         for keys in &self.transactions {
             if excludes_changed {
-                self.changed.extend(writer.write_unchanged(keys).await?);
+                self.changed.extend(writer.write_unchanged(keys, limits).await?);
             } else if !writer.write_all(keys).await? {
                 return Err(CommandError::Failed(format!(
                     "the undo stopped after {}, because another client has changed a key. Run it again to see \
@@ -187,7 +190,8 @@ impl<'r> UndoPlan<'r> {
                 )));
             }
         }
-        Ok(Summary { counts: writer.counts, ..self.summary(writer.revision) })
+        let planned = self.summary(writer.revision);
+        Ok(Summary { counts: writer.counts, is_atomic: planned.is_atomic && !writer.is_split, ..planned })
     }
 
     fn summary(&self, revision: u64) -> Summary {
@@ -215,7 +219,7 @@ fn advice(reason: Reason) -> &'static str {
         Reason::Changed => "add --exclude-changed to keep the newer writes, and undo the rest",
         Reason::Unknown => "use `raftkv revert`, or skip it with --exclude",
         Reason::Leased => "add --include-leased or --exclude-leased",
-        Reason::LeaseEnded => "skip it with --exclude-leased, or restore it with `revert --include-leased`",
+        Reason::LeaseEnded => "skip it with --exclude-leased, or restore its value with `revert --include-leased`",
         Reason::TooLarge => "see --max-value-bytes, or skip it with --exclude",
         Reason::Forbidden => "narrow the undo with --prefix, or skip it with --exclude",
     }
@@ -236,7 +240,7 @@ mod tests {
         let client = Client::new(&server.addresses().client_url).unwrap();
         let entries =
             Vec::from_iter((100..400).map(|n| ListEntry { key: n.to_string().into(), ..ListEntry::default() }));
-        let limits = Limits { value_bytes_max: 1, keys_max: 100, history_room_bytes: 0 };
+        let limits = Limits { value_bytes_max: 1, keys_max: 100, ops_max: 200, history_room_bytes: 0 };
         for (excludes_changed, keys_afterward) in [(false, 102), (true, 300)] {
             client.delete_all().await.unwrap();
             let mut pending =
@@ -250,7 +254,10 @@ mod tests {
             let mut plan =
                 UndoPlan { transactions: pending.chunks(100).map(Vec::from).collect(), ..UndoPlan::default() };
             match plan.write(&client, &limits, revision, excludes_changed).await {
-                Ok(summary) => assert_eq!((summary.counts.created, summary.changed), (298, 2)),
+                Ok(summary) => {
+                    // Each batch is one revision, even with a changed key.
+                    assert_eq!((summary.counts.created, summary.changed, summary.revision), (298, 2, revision + 3));
+                }
                 Err(error) => assert!(error.to_string().contains("stopped after 100 keys"), "{error}"),
             }
             assert_eq!(client.count(&Range::Prefix(Vec::new())).await.unwrap(), keys_afterward);

@@ -33,8 +33,10 @@ const TTL_MAX: Duration = Duration::from_hours(3660 * 24);
 
 /// Names that other formats use for an expiry, a condition or an encoding. Names with `ttl`, `lease`
 /// or `expir` count, too.
-const SETTINGS: &[&str] =
-    &["base64", "deadline", "delete", "deleted", "encoding", "ex", "exat", "if", "nx", "px", "pxat", "timeout", "xx"];
+const SETTINGS: &[&str] = &[
+    "base64", "deadline", "delete", "deleted", "encoding", "ex", "exat", "if", "nx", "px", "pxat", "timeout", "when",
+    "xx",
+];
 
 /// The field `export_end`.
 #[derive(Serialize, Deserialize)]
@@ -182,7 +184,8 @@ fn is_unsupported_setting(field: &str) -> bool {
     let name = field.to_ascii_lowercase();
     let is_expiry =
         name.starts_with("ttl") || name.ends_with("ttl") || name.starts_with("lease") || name.contains("expir");
-    !matches!(field, "ttl" | "lease") && (is_expiry || SETTINGS.contains(&name.as_str()))
+    let is_condition = name.starts_with("if_") || name.starts_with("if-");
+    !matches!(field, "ttl" | "lease") && (is_expiry || is_condition || SETTINGS.contains(&name.as_str()))
 }
 
 fn parse_ttl(json: &Value) -> Result<Option<Duration>, String> {
@@ -298,6 +301,7 @@ mod tests {
             (r#"{"key":"a","value":"","expiresAt":1}"#, "the field \"expiresAt\""),
             (r#"{"key":"a","value":"","encoding":"hex"}"#, "the field \"encoding\""),
             (r#"{"key":"a","value":"","type":"delete"}"#, "can only write a key"),
+            (r#"{"key":"a","value":"","if_absent":true}"#, "the field \"if_absent\""),
             ("[]", "entry 2 needs either key"),
             (first, "the key \"b\" twice"),
         ] {

@@ -35,6 +35,10 @@ impl SavedSource {
     /// Writes the file, which only its owner can read, and makes it durable.
     pub fn save(&self, source: &impl Serialize) -> Result<()> {
         let SavedSource { revision, path } = self;
+        if path.exists() {
+            // An earlier run has saved it, and the past does not change.
+            return Ok(());
+        }
         let risk = format!("these writes may push revision {revision} out of the history");
         self.write(source).map_err(|error| {
             CommandError::File(format!(

@@ -67,8 +67,10 @@ fn undo_of_random_revision_matches_model() {
         let is_blocked =
             |key: &&str| later.contains(key) || has_lost_ttl(key) || differs(key) && has_lease(key) && flag.is_empty();
         let leased = selected.extract_if(.., |key| flag == "--exclude-leased" && has_lease(key)).count();
-        // A later write that restores a key looks like an earlier undo, which other tests cover.
-        if later.iter().any(|key| selected.contains(key) && expected.get(*key) == before.get(*key)) {
+        // Restored keys before the first pending write look like an interrupted undo. The next
+        // tests cover that.
+        let mut leading = selected.iter().take_while(|key| later.contains(key) || !differs(key));
+        if leading.any(|key| later.contains(key) && expected.get(*key) == before.get(*key)) {
             return;
         }
         let blocked = Vec::from_iter(selected.extract_if(.., is_blocked));
