@@ -184,7 +184,10 @@ async fn idle_watcher_gets_progress_only_if_it_asks() {
     }
     for revision in [1, 2] {
         tokio::time::pause();
-        tokio::time::advance(Duration::from_secs(10)).await;
+        // One long step would look like a pause of the process.
+        for _ in 0..10 {
+            tokio::time::advance(Duration::from_secs(1)).await;
+        }
         tokio::time::resume();
         let progress: WatchResponse = responses.must_next().await;
         assert_eq!((progress.watch_id, progress.header.unwrap().revision), (1, revision));
