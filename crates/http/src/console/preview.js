@@ -31,6 +31,9 @@ export function describeSkips(verb, reasons) {
     .join('');
 }
 
+export const describeUndone = ({ already_undone: keys }) =>
+  keys > 0 && ` ${count(keys, 'key is', 'keys are')} already back in the earlier state.`;
+
 /** Lists the keys that are left out. The server sends only a sample. */
 export function keyList({ keys, excluded, blocked }) {
   const skips = keys.filter(({ reason }) => reason);
@@ -50,7 +53,7 @@ export function previewOf(plan, revision) {
   return h(
     'div.stack',
     {},
-    plan.already_undone > 0 && h('p', {}, `An earlier run has undone ${count(plan.already_undone, 'key')}.`),
+    plan.already_undone > 0 && h('p', {}, describeUndone(plan)),
     keyList(plan),
     sample(rows, writesOf(plan)),
     !plan.atomic && notice('warning', 'This undo is not atomic: clients may see it half done.'),

@@ -7,11 +7,12 @@ import * as api from './api.js';
 import { toLabel } from './bytes.js';
 import { button, confirm, fill, h, notice, patch } from './dom.js';
 import { count, integer } from './format.js';
-import { describeSkips, keyList, previewOf, total, writesOf } from './preview.js';
+import { describeSkips, describeUndone, keyList, previewOf, total, writesOf } from './preview.js';
 import { session } from './session.js';
 
 const STORAGE_KEY = 'raftkv.undo';
 const EXCLUDE_ALL = { exclude_changed: true, exclude_leased: true };
+const INCOMPLETE = 'It may be incomplete. ';
 const DRY_RUN_TIMEOUT_MS = 60_000;
 
 const area = document.querySelector('#undo');
@@ -55,6 +56,7 @@ export async function deletedNotice(text, selection) {
 
 async function previewAndRun(selection) {
   enter('previewing');
+  markStopped();
   let exclusions;
   try {
     exclusions = await ask(selection, await dryRun(selection));
@@ -80,13 +82,25 @@ async function ask(selection, plan) {
   const skips = total(plan.excluded);
   const action = `Undo ${count(writes, 'key')}${skips > 0 ? `, exclude ${integer(skips)}` : ''}`;
   if (!(await confirm(`Undo ${describe(selection)}?`, previewOf(plan, selection.revision), action))) return null;
-  return { exclude_changed: 'changed' in plan.excluded, exclude_leased: 'leased' in plan.excluded };
+  // A key that is back in its earlier state has changed, too.
+  const hasChanged = 'changed' in plan.excluded || plan.already_undone > 0;
+  return { exclude_changed: hasChanged, exclude_leased: 'leased' in plan.excluded };
 }
+
+const readStored = () => JSON.parse(sessionStorage.getItem(STORAGE_KEY));
 
 /** Follows the undo that this tab was running before a reload. Repeating its request is safe. */
 export function resumeUndo() {
-  const stored = JSON.parse(sessionStorage.getItem(STORAGE_KEY));
-  if (stored && stored.user === session.user) run(stored.selection, stored.exclusions, { isRepeat: true });
+  const { selection, exclusions, user, isStopped } = readStored() ?? {};
+  if (!selection || user !== session.user) return;
+  if (isStopped) report(selection, notice('error', INCOMPLETE, undoButton(selection, 'Retry')));
+  else run(selection, exclusions, { isRepeat: true });
+}
+
+/** Leaves the next step of the stored undo to the user, so that a reload only reports it. */
+function markStopped() {
+  const stored = readStored();
+  if (stored) sessionStorage.setItem(STORAGE_KEY, JSON.stringify({ ...stored, isStopped: true }));
 }
 
 async function run(selection, exclusions, { isRepeat = false } = {}) {
@@ -99,10 +113,11 @@ async function run(selection, exclusions, { isRepeat = false } = {}) {
     sessionStorage.removeItem(STORAGE_KEY);
     report(selection, resultNotice(result));
   } catch (error) {
-    // A reload also ends the request, with an unknown outcome. The next page needs the stored undo.
     const isUnknown = isRepeat || error.outcome !== 'not_applied';
     if (!isUnknown) sessionStorage.removeItem(STORAGE_KEY);
-    const outcome = isUnknown ? 'It may be incomplete. ' : 'Not applied. ';
+    // A request without a response may have ended because of a reload, while the undo continues.
+    if (error.status !== 0) markStopped();
+    const outcome = isUnknown ? INCOMPLETE : 'Not applied. ';
     report(selection, failure(error, selection, outcome));
   }
   enter('idle');
@@ -133,7 +148,7 @@ function resultNotice(result) {
   return notice(
     hasSkips ? 'warning' : 'ok',
     writes > 0 && `${verb} ${count(writes, 'key')}.`,
-    result.already_undone > 0 && ` An earlier run has undone ${count(result.already_undone, 'key')}.`,
+    describeUndone(result),
     writes + result.already_undone === 0 && 'Nothing was written.',
     describeSkips('Skipped', result.excluded),
     hasSkips && keyList(result),

@@ -24,16 +24,15 @@ story(async ({ page, see, click, check }) => {
   await outcome('error', 'It may be incomplete.');
   await check('undo-stopped');
 
-  // A reload does not forget the undo, nor claim that nothing was written.
-  await page.reload();
-  await outcome('error', 'It may be incomplete.');
-
+  // A reload neither forgets the stopped undo, nor continues it without asking.
   await order('start', 1);
   await page.locator('.connection.ok').waitFor();
+  await page.reload();
+  await outcome('error', 'It may be incomplete.');
   const restored = await countKeys('users/');
   assert(restored > 0 && restored < KEYS, `${restored} keys`);
   await click('Retry');
-  await see('An earlier run has undone');
+  await see('keys are already back');
 
   // The member starts the undo and loses its client. The next page learns that it was completed.
   const held = new Promise((resolve) => page.route('**/v1/undo?*', resolve, { times: 1 }));
@@ -41,6 +40,6 @@ story(async ({ page, see, click, check }) => {
   const started = await fetch((await held).request().url(), { method: 'POST', headers: { accept: 'application/x-ndjson' } });
   await started.body.cancel();
   await page.reload();
-  await outcome('ok', 'An earlier run has undone 40,000 keys.');
+  await outcome('ok', '40,000 keys are already back');
   assert.equal(await countKeys('users/'), KEYS);
 }, /Failed to load resource|did not respond/);

@@ -52,6 +52,14 @@ story(async ({ page, see, click, check }) => {
   await outcome('warning', 'Restored 1 key. Skipped 1 key with a lease or a TTL.');
   await check('undo-skipped');
 
+  // A key that the application has put back does not block the others.
+  await fillPrefix('flags/', 3, 'on');
+  await open(`changes?revision=${await deletePrefix('flags/')}`);
+  await put('flags/100001', 'on');
+  await click('Undo');
+  await click('Undo 2 keys');
+  await outcome('ok', 'Restored 2 keys. 1 key is already back');
+
   // Large values need several transactions.
   await fillPrefix('files/medium/', 150, 'm'.repeat(40_000));
   await fillPrefix('files/large/', 5, 'l'.repeat(1 << 20));
