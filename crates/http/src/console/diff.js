@@ -10,13 +10,14 @@ const SHOWN_CHARS_MAX = 64 * 1024;
 // The memory of the search grows with the square of the number of changed lines.
 const EDITS_MAX = 2000;
 const CONTEXT_LINES = 3;
+const CONTEXT_CHARS = 100;
 const LINE_TAGS = { '-': 'del', '+': 'ins', ' ': 'span', '⋯': 'span.muted' };
 
 /** Draws the changed lines with their context. A value is null if the key does not exist. */
 export function diff(before, after) {
   const rows = [];
   let charsLeft = SHOWN_CHARS_MAX;
-  for (const [sign, line] of foldUnchanged(diffLines(toLines(before), toLines(after)))) {
+  for (const [sign, line] of shorten(foldUnchanged(diffLines(toLines(before), toLines(after))))) {
     if (charsLeft <= 0) break;
     const text = `${sign} ${line}`;
     rows.push(h(LINE_TAGS[sign], {}, text.slice(0, charsLeft)));
@@ -76,6 +77,39 @@ function linesOf(path, old, next) {
     lines.push(isRemoval ? ['-', old[from.x]] : ['+', next[from.y]]);
   }
 }
+
+/** Cuts long lines to the part that differs, and makes the spaces at the end of a changed line visible. */
+function shorten(lines) {
+  const shortened = [];
+  for (let index = 0; index < lines.length; ) {
+    const take = (wanted) => {
+      const run = [];
+      while (lines[index]?.[0] === wanted) run.push(lines[index++][1]);
+      return run;
+    };
+    const [removed, added] = [take('-'), take('+')];
+    removed.forEach((line, at) => shortened.push(['-', excerpt(line, added[at])]));
+    added.forEach((line, at) => shortened.push(['+', excerpt(line, removed[at])]));
+    if (removed.length + added.length > 0) continue;
+    const [sign, line] = lines[index++];
+    shortened.push([sign, cut(line, 0, 2 * CONTEXT_CHARS)]);
+  }
+  return shortened;
+}
+
+/** Leaves out most of what a line has in common with its `other` version at both ends. */
+function excerpt(line, other = '') {
+  const shared = Math.min(line.length, other.length);
+  let head = 0;
+  while (head < shared && line[head] === other[head]) head++;
+  let tail = 0;
+  while (head + tail < shared && line.at(-1 - tail) === other.at(-1 - tail)) tail++;
+  const text = cut(line, Math.max(0, head - CONTEXT_CHARS), line.length - tail + CONTEXT_CHARS);
+  const trimmed = text.trimEnd();
+  return trimmed + text.slice(trimmed.length).replaceAll(' ', '\\x20');
+}
+
+const cut = (line, start, end) => `${start > 0 ? '…' : ''}${line.slice(start, end)}${end < line.length ? '…' : ''}`;
 
 /** Replaces each run of lines that are far from any change with its length. */
 function foldUnchanged(lines) {

@@ -16,6 +16,8 @@ import { fileName, valueCard } from './value.js';
 
 const changedNotice = (...actions) => notice('error', 'Not applied. The key has changed since you opened it.', actions);
 
+const hasLease = (version) => Boolean(version) && version.lease !== '0';
+
 export function keyView({ key, format }, signal) {
   if (!key) return keysView({}, signal);
   const actions = h('div.actions');
@@ -77,8 +79,8 @@ export function keyView({ key, format }, signal) {
   async function revert(entry, version) {
     const text = [
       version ? 'This writes the earlier value again.' : 'The key did not exist before, so this deletes it.',
-      [entry, version].some((side) => side && side.lease !== '0') &&
-        ' One of the versions has a lease or a TTL, so the key may be a lock. A key without one never expires.',
+      [entry, version].some(hasLease) && ' One of the versions has a lease or a TTL, so the key may be a lock.',
+      version && (hasLease(entry) && hasLease(version) ? ' It keeps its current TTL.' : ' It will never expire.'),
     ];
     if (!(await confirm('Revert this key?', text, 'Revert key', 'primary'))) return;
     try {
@@ -102,13 +104,12 @@ async function describeTtl(lease, isStale) {
 }
 
 async function details({ value, mod_revision, create_revision, version, lease }, isStale) {
-  const hasLease = lease !== '0';
   return facts({
     'Last changed': `revision ${integer(mod_revision)}`,
     Created: `revision ${integer(create_revision)}`,
     Version: integer(version),
     Size: size(value.length),
-    TTL: hasLease ? await describeTtl(lease, isStale) : 'none',
-    Lease: hasLease && leaseLink(lease),
+    TTL: hasLease({ lease }) ? await describeTtl(lease, isStale) : 'none',
+    Lease: hasLease({ lease }) && leaseLink(lease),
   });
 }

@@ -111,7 +111,7 @@ async function run(selection, exclusions, { isRepeat = false } = {}) {
   try {
     const result = await send({ ...selection, ...exclusions }, (progress) => showProgress(selection, progress));
     sessionStorage.removeItem(STORAGE_KEY);
-    report(selection, resultNotice(result));
+    report(selection, resultNotice(result, isRepeat && 'Finished. '));
   } catch (error) {
     const isUnknown = isRepeat || error.outcome !== 'not_applied';
     if (!isUnknown) sessionStorage.removeItem(STORAGE_KEY);
@@ -141,12 +141,13 @@ function showProgress(selection, { done, total } = {}) {
 }
 
 /** The notice is green only if no key was left out. */
-function resultNotice(result) {
+function resultNotice(result, introduction) {
   const verb = result.updated + result.deleted > 0 ? 'Reverted' : 'Restored';
   const writes = writesOf(result);
   const hasSkips = total(result.excluded) > 0;
   return notice(
     hasSkips ? 'warning' : 'ok',
+    introduction,
     writes > 0 && `${verb} ${count(writes, 'key')}.`,
     describeUndone(result),
     writes + result.already_undone === 0 && 'Nothing was written.',
@@ -177,6 +178,7 @@ function failure(error, selection, outcome) {
 function explain(error, { revision }) {
   // The server's text names query parameters, which the preview chooses here.
   if (['undo_blocked', 'conflict'].includes(error.code)) return 'A key or a permission has changed since the preview.';
+  if (error.code === 'history_too_small') return `${error.message} Do this soon, before other writes fill the history.`;
   const advice = ` If you have backups, run \`raftkv undo ${revision} --from LOCATION\`.`;
   return error.code === 'compacted' ? error.message + advice : error.message;
 }

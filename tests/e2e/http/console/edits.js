@@ -60,6 +60,12 @@ story(async ({ page, see, click, check }) => {
   assert.deepEqual(await shown('.muted'), ['⋯ 147 unchanged lines', '⋯ 1,033 unchanged lines', '⋯ 6 unchanged lines']);
   await check('long-diff');
 
+  // It cuts a long line to the surroundings of the change, and shows a space at the end.
+  for (const value of ['A', 'B']) await put('wide', `${'x'.repeat(5000)}${value}${'y'.repeat(5000)}\nend${value === 'A' ? ' ' : ''}`);
+  await open('key?key=wide');
+  await see('- end\\x20');
+  assert.deepEqual(await shown('ins'), [`+ …${'x'.repeat(100)}B${'y'.repeat(100)}…`, '+ end']);
+
   // Each diff of two short lists has the lines of both, in order. No line is far enough to be folded.
   const wrong = await page.evaluate(async () => {
     const { diff } = await import('./ui/diff.js');

@@ -65,7 +65,7 @@ story(async ({ page, see, click, check }) => {
   assert.deepEqual(await page.locator('details[open] .diff > *').allInnerTexts(), ['- mine', '+ newer']);
   await check('history');
   await click('Revert to before this change');
-  await see('the key may be a lock');
+  await see('the key may be a lock. It will never expire.');
   await click('Revert key');
   await see('Reverted.');
   await see('+ mine');
