@@ -53,7 +53,7 @@ fn settings_become_the_flags_of_a_server() {
     for (line, expected) in [
         ("", "--name=default --data-dir=default.etcd --advertise-peer=http://localhost:2380 --listen=127.0.0.1:2379 "),
         ("", "--listen-peer=127.0.0.1:2380 --etcd-metrics=true"),
-        ("-name x --name=a ETCD_NAME=a ETCD_DATA_DIR=", "--name=a --data-dir=a.etcd"),
+        ("-name x --name=a ETCD_NAME=a ETCD_WAL_DIR=", "--name=a --data-dir=a.etcd"),
         ("RAFTKV_DATA_DIR=volume", "--data-dir=volume"),
         ("RAFTKV_IMAGE_DATA_DIR=volume", "--data-dir=volume"),
         ("RAFTKV_DATA_DIR=volume ETCD_DATA_DIR=own", "--data-dir=own"),
