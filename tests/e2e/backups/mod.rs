@@ -13,6 +13,7 @@ mod s3;
 mod s3_certificates;
 mod s3_faults;
 mod timer;
+mod unmounts;
 mod voters;
 
 use std::collections::BTreeSet;
