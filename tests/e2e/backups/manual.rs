@@ -42,13 +42,24 @@ fn write_only_directory_takes_a_backup() {
     let directory = cluster.root.path().join("drop");
     fs::create_dir(&directory).unwrap();
     fs::set_permissions(&directory, Permissions::from_mode(0o300)).unwrap();
-    let mut backup = command(if is_root { "setpriv" } else { "env" });
-    backup.args(is_root.then_some("--bounding-set=-all")).arg(binary());
-    backup.args(["backup", text(&directory.join("monday")), "--endpoints", &cluster.nodes[0].endpoint()]);
-    let output = backup.output().unwrap();
+    let outputs = ["monday", ""].map(|name| {
+        let mut backup = command(if is_root { "setpriv" } else { "env" });
+        backup.args(is_root.then_some("--bounding-set=-all")).arg(binary());
+        backup.args(["backup", text(&directory.join(name)), "--endpoints", &cluster.nodes[0].endpoint()]);
+        backup.output().unwrap()
+    });
     fs::set_permissions(&directory, Permissions::from_mode(0o700)).unwrap();
-    assert!(output.status.success() && String::from_utf8_lossy(&output.stderr).contains("cannot check"), "{output:?}");
-    assert_eq!(Vec::from_iter(all_files(&directory)), ["monday"]);
+    for output in outputs {
+        assert!(
+            output.status.success() && String::from_utf8_lossy(&output.stderr).contains("cannot check"),
+            "{output:?}"
+        );
+    }
+    let names = Vec::from_iter(all_files(&directory));
+    assert!(
+        matches!(&names[..], [first, second] if first == "monday" && second.ends_with(".manual.backup")),
+        "{names:?}"
+    );
 }
 
 #[test]

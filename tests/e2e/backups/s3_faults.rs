@@ -144,8 +144,22 @@ fn overwrite_saves_the_new_backup_or_keeps_the_old() {
     cluster.nodes[0].must_put("key", "newer");
     s3.bucket.lock().unwrap().fault =
         Some(Box::new(|request| (request == "PUT /bucket/nightly").then(|| (200, String::new()))));
-    shell.must_fail("backup s3://bucket/nightly --force", 3, &["cannot verify", "intact in s3://bucket/nightly."]);
+    shell.must_fail("backup s3://bucket/nightly --force", 4, &["cannot verify", "intact in s3://bucket/nightly."]);
     assert_eq!(s3.objects().len(), 2);
+}
+
+#[test]
+fn failed_read_back_never_deletes_the_named_object() {
+    let (s3, cluster) = (S3::start(), Cluster::start(1));
+    let shell = s3.shell(&cluster);
+    s3.bucket.lock().unwrap().fault =
+        Some(Box::new(|request| (request == "GET /bucket/nightly").then(|| (403, error("AccessDenied")))));
+    shell.must_fail("backup s3://bucket/nightly", 4, &["AccessDenied", "may exist unverified"]);
+    assert!(s3.objects().contains_key("/nightly"));
+
+    shell.must_fail("backup s3://bucket/nightly --force", 4, &["may have been replaced", "AccessDenied"]);
+    let trial = s3.objects().into_keys().find(|key| key.ends_with(".new")).unwrap();
+    shell.must_run(&format!("inspect s3://bucket{trial}"));
 }
 
 #[test]

@@ -14,8 +14,8 @@ use futures_util::StreamExt;
 use raftkv_backup::fetch::progress;
 use raftkv_backup::restore::{self, BackupHeader, verify_backup};
 use raftkv_backup::{
-    Bucket, Catalog, ClusterTimeline, Error as BackupError, FileKind, FileName, Location, PartialFile, Recipients,
-    Retries, S3Url, Target, read_parts,
+    Bucket, Catalog, ClusterTimeline, Error as BackupError, FileKind, FileName, Listing, Location, PartialFile,
+    Recipients, Retries, S3Url, Target, read_parts,
 };
 use raftkv_client::Client;
 use raftkv_config::kind::Declare;
@@ -23,7 +23,7 @@ use raftkv_log::{SNAPSHOT_MAGIC, WalError};
 use raftkv_store::moment::Time;
 use serde_json::json;
 
-use self::upload::{create, overwrite, until_signal};
+use self::upload::{overwrite, put_named, put_unique, until_signal};
 use super::private_output::make_stdout_private;
 use super::{ClientCommand, CommandError, Printer, Result};
 use crate::error::warn;
@@ -50,8 +50,8 @@ pub struct Backup {
     /// A file, a directory, s3://BUCKET/KEY, s3://BUCKET/PREFIX/, or - for stdout
     url: OsString,
 
-    /// Overwrite any file or S3 object. By default, only a file with an older backup of this
-    /// cluster is replaced
+    /// Overwrite any file or S3 object. By default, only a file with an older, unencrypted backup
+    /// of this cluster is replaced
     #[arg(long)]
     force: bool,
 
@@ -104,7 +104,8 @@ impl ClientCommand for Backup {
 impl Backup {
     /// Writes the backup to the path that the user has `typed`, or into it if it is a directory.
     async fn save(&self, client: &Client, typed: PathBuf, recipients: &Recipients) -> Result<Saved> {
-        let failed = |error: io::Error| CommandError::File(format!("cannot write {}: {error}", typed.display()));
+        let location = Location::Path(typed.clone());
+        let failed = |error: io::Error| CommandError::File(format!("cannot write {location}: {error}"));
         let mut resolved = follow_links(&typed).map_err(failed)?;
         let mut shown = typed.clone();
         let is_directory = resolved.is_dir() || typed.as_os_str().as_encoded_bytes().ends_with(b"/");
@@ -114,7 +115,9 @@ impl Backup {
 
         let (mut file, header) = if is_directory {
             fs::create_dir_all(&resolved).map_err(failed)?;
-            if let Err(error) = target.delete_abandoned().await {
+            if let Err(error) = target.delete_abandoned().await
+                && !is_denied(&error)
+            {
                 warn(error);
             }
             let (file, header, name) = download_named(client, &target, Some(&resolved), recipients).await?;
@@ -122,10 +125,7 @@ impl Backup {
             shown.push(&name);
             (file, header)
         } else if typed.exists() && !typed.is_file() {
-            return Err(CommandError::File(format!(
-                "{} is not a regular file; name one, or use - for stdout",
-                typed.display()
-            )));
+            return Err(CommandError::File(format!("{location} is not a regular file; name one, or use - for stdout")));
         } else {
             download(client, Some(directory), recipients).await?
         };
@@ -152,25 +152,22 @@ impl Backup {
         let (bucket, key) = Bucket::resolve(url, Retries::Long(warn)).await?;
         let target = Target::Bucket(bucket.clone());
         self.check_plaintext(&target, recipients).await?;
-        let (file, header, key, exists) = match key {
-            Some(key) => {
-                let exists = bucket.size(&key).await?.is_some();
-                if exists && !self.force {
-                    return Err(CommandError::File(format!("{url} exists; choose another key or add --force")));
-                }
-                let (file, header) = download(client, None, recipients).await?;
-                (file, header, key, exists)
-            }
-            // The URL is a prefix, so the backup gets a generated name.
-            None => {
-                let (file, header, name) = download_named(client, &target, None, recipients).await?;
-                (file, header, name, false)
-            }
+        // Without a key, the URL is a prefix, and the backup gets a generated name.
+        let Some(key) = key else {
+            let (file, header, name) = download_named(client, &target, None, recipients).await?;
+            put_unique(&bucket, &name, &file).await?;
+            return Ok(Saved { url: bucket.url(&name), bytes: file.size_bytes(), revision: header.revision });
         };
+
+        let exists = bucket.size(&key).await?.is_some();
+        if exists && !self.force {
+            return Err(CommandError::File(format!("{url} exists; choose another key or add --force")));
+        }
+        let (file, header) = download(client, None, recipients).await?;
         if exists {
             overwrite(&bucket, &key, &file).await?;
         } else {
-            create(&bucket, &key, &file).await?;
+            put_named(&bucket, &key, &file).await?;
         }
         Ok(Saved { url: bucket.url(&key), bytes: file.size_bytes(), revision: header.revision })
     }
@@ -187,16 +184,20 @@ impl Backup {
                 "{url} has encrypted backups, but this one would be plaintext; add --recipients with their public \
                  keys, or --allow-plaintext"
             ))),
-            // The user may be allowed to write a file but not to list the others.
-            Err(BackupError::File { source, .. }) if source.kind() == io::ErrorKind::PermissionDenied => {
+            Err(error) if is_denied(&error) => {
                 warn(format_args!(
-                    "this backup is plaintext; cannot check whether the others in {url} are encrypted: {source}"
+                    "this backup is plaintext; cannot check whether the others in {url} are encrypted: {error}"
                 ));
                 Ok(())
             }
             Err(error) => Err(error.into()),
         }
     }
+}
+
+/// Whether the user may not read a directory. The user may still be allowed to write files there.
+fn is_denied(error: &BackupError) -> bool {
+    matches!(error, BackupError::File { source, .. } if source.kind() == io::ErrorKind::PermissionDenied)
 }
 
 /// Whether any cluster encrypts its recent backups in the target. If a cluster has scheduled
@@ -260,7 +261,10 @@ async fn download_named(
     recipients: &Recipients,
 ) -> Result<(PartialFile, BackupHeader, String)> {
     let ClusterTimeline { cluster_id, timeline } = own_timeline(client).await?;
-    let earlier = Catalog::open(target, cluster_id).await?.listing;
+    let earlier = match Catalog::open(target, cluster_id).await {
+        Err(error) if is_denied(&error) => Listing::default(),
+        catalog => catalog?.listing,
+    };
     let (file, header) = download(client, directory, recipients).await?;
     if header.cluster_id != Some(cluster_id) {
         return Err(CommandError::File("the endpoints belong to different clusters; check --endpoints".to_owned()));

@@ -1,9 +1,10 @@
-//! Uploads a manual backup to S3, and leaves nothing behind after a failure or a signal.
+//! Uploads a manual backup to S3, and cleans up after a failure or a signal.
 
+use std::process;
 use std::time::Duration;
 
 use raftkv_backup::fetch::progress;
-use raftkv_backup::{Bucket, Error as BackupError, PartialFile, read_parts};
+use raftkv_backup::{Bucket, PartialFile, read_parts};
 use raftkv_store::moment::Time;
 use tokio::time::timeout;
 
@@ -24,13 +25,20 @@ pub async fn until_signal<T>(work: impl Future<Output = Result<T>>) -> Result<T>
     }
 }
 
-/// Uploads a file as a new object, and deletes the object if reading it back gives other bytes.
-pub async fn create(bucket: &Bucket, key: &str, file: &PartialFile) -> Result<()> {
-    let uploaded = put(bucket, key, file).await?;
-    if matches!(uploaded, Err(BackupError::Mismatch { .. })) {
+/// Uploads a file under a name that only this command uses. After a failure, the object may exist
+/// without being verified, so it is deleted.
+pub async fn put_unique(bucket: &Bucket, key: &str, file: &PartialFile) -> Result<()> {
+    let uploaded = put(bucket, key, file).await;
+    if uploaded.is_err() {
         clean_up(bucket, key).await;
     }
-    Ok(uploaded?)
+    uploaded
+}
+
+/// Uploads a file as a new object with the name that the user gave. A failure deletes nothing,
+/// because another command may have saved its backup under that name meanwhile.
+pub async fn put_named(bucket: &Bucket, key: &str, file: &PartialFile) -> Result<()> {
+    put(bucket, key, file).await.map_err(|error| unknown(error, format!("{} may exist unverified", bucket.url(key))))
 }
 
 /// Replaces an object.
@@ -39,32 +47,36 @@ pub async fn create(bucket: &Bucket, key: &str, file: &PartialFile) -> Result<()
 /// upload to another key first shows that the storage returns this file intact. Copying that object
 /// would save the second upload, but S3 servers differ in whether and how they copy.
 pub async fn overwrite(bucket: &Bucket, key: &str, file: &PartialFile) -> Result<()> {
-    let trial = format!("{key}.{}.new", Time::now().0);
-    let uploaded = match put(bucket, &trial, file).await {
-        Ok(Ok(())) => match put(bucket, key, file).await {
-            Ok(Err(error @ BackupError::Mismatch { .. })) => {
-                return Err(CommandError::File(format!("{error}. The new backup is intact in {}", bucket.url(&trial))));
-            }
-            other => other,
-        },
-        failed => failed,
-    };
+    let trial = format!("{key}.{}-{}.new", Time::now().0, process::id());
+    put_unique(bucket, &trial, file).await?;
+    if let Err(error) = put(bucket, key, file).await {
+        let [url, trial_url] = [key, &trial].map(|key| bucket.url(key));
+        return Err(unknown(error, format!("{url} may have been replaced; the new backup is intact in {trial_url}")));
+    }
     clean_up(bucket, &trial).await;
-    Ok(uploaded??)
+    Ok(())
 }
 
-/// Uploads a file and reads it back. The inner result is that of the bucket, and the outer one
-/// reports a signal or an unreadable file.
-async fn put(bucket: &Bucket, key: &str, file: &PartialFile) -> Result<Result<(), BackupError>> {
+/// Adds what a failed upload may have left behind to its error.
+fn unknown(error: CommandError, state: String) -> CommandError {
+    if let CommandError::Reported(_) = error {
+        warn(state);
+        return error;
+    }
+    raftkv_client::Error::Unknown(format!("{error}. {state}").into()).into()
+}
+
+/// Uploads a file and reads it back.
+async fn put(bucket: &Bucket, key: &str, file: &PartialFile) -> Result<()> {
     let content =
         file.reopen().map_err(|error| CommandError::File(format!("cannot read {}: {error}", file.path().display())))?;
     let progress = progress("uploading", file.size_bytes());
     let parts = read_parts(progress.wrap_read(content));
-    let uploaded = until_signal(async { Ok(bucket.put(key, file.size_bytes(), parts).await.map(drop)) }).await;
+    let uploaded = until_signal(async { Ok(bucket.put(key, file.size_bytes(), parts).await?) }).await;
     if timeout(CLEANUP_TIMEOUT, bucket.wait_for_aborts()).await.is_err() {
         warn(format_args!("cannot abort the upload of {} within {CLEANUP_TIMEOUT:?}", bucket.url(key)));
     }
-    uploaded
+    uploaded.map(drop)
 }
 
 /// Deletes an object that is no longer needed. A failure does not change the command's outcome.
