@@ -64,6 +64,7 @@ fn interrupted_command_finds_its_displaced_source() {
         assert!(node.status().unwrap()["compacted"].as_u64() > Some(before + 1));
         assert_eq!(saved()[0].metadata().unwrap().permissions().mode() & 0o777, 0o600);
 
+        shell.must_fail(&format!("revert k/0005 --to {before}"), 3, &["an unfinished command has saved"]);
         assert!(shell.must_run(&line).ends_with("2 created, 0 updated, 0 deleted\n"));
         assert_eq!((count(node, "k/"), node.must_get("k/0005").len(), saved().len()), (6, 1 << 20, 0));
     }
@@ -128,5 +129,19 @@ fn appended_value_above_the_size_limit_comes_back() {
         shell.must_run("del log");
         restore();
         assert_eq!(node.must_get("log"), pieces.concat().as_bytes());
+    }
+}
+
+#[test]
+fn preview_says_when_a_change_is_irreversible() {
+    let mut cluster = Cluster::with_flags(1, &["--history-bytes=32MiB"]);
+    cluster.start_all();
+    let (node, shell) = (&cluster.nodes[0], Shell::new(&cluster));
+    fill_with(node, "k/", 32, &vec![b'v'; 1 << 20]);
+    let line = |n| format!("{}\n", json!({ "key": format!("k/{n:04}"), "value": "" }));
+    for (keys, warns) in [(32, true), (8, false)] {
+        shell.write("keys", &String::from_iter((0..keys).chain(100..2100).map(line)));
+        let (code, _, notes) = shell.run("import keys --allow-incomplete --dry-run --timeout 30s");
+        assert_eq!((code, notes.contains("too large for the history")), (Some(0), warns), "{notes}");
     }
 }

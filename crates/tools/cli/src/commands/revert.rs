@@ -88,7 +88,9 @@ impl ClientCommand for Revert {
         if plan.counts.total() > 0 {
             reconcile.check_permissions(out, &plan).await?;
             reconcile.confirm(&plan)?;
-            warn(format_args!("to undo this, revert the same keys with --to {}", plan.revision()));
+            if let Some(revision) = plan.reversible_to {
+                warn(format_args!("to undo this, revert the same keys with --to {revision}"));
+            }
         }
         reconcile.apply(out, plan).await
     }

@@ -21,7 +21,9 @@ use raftkv_store::undo::{Counts, Difference, Leased, VALUE_PIECES_MAX};
 
 use self::difference::compare;
 use self::report::Summary;
-use self::transactions::{Limits, Writer, check_quota, find_forbidden, interrupted, operation, warn_unless_atomic};
+use self::transactions::{
+    Limits, Writer, check_quota, check_reversible, find_forbidden, interrupted, operation, warn_unless_atomic,
+};
 use crate::confirm::Confirmation;
 use crate::error::{CommandError, Result, warn};
 use crate::printer::{Printer, escape_line};
@@ -143,13 +145,8 @@ pub struct Plan<'a> {
     /// What the writes would do.
     pub counts: Counts,
     is_atomic: bool,
-}
-
-impl Plan<'_> {
-    /// Returns the cluster's revision before the writes.
-    pub fn revision(&self) -> u64 {
-        self.differences.revision
-    }
+    /// The cluster's revision before the writes, unless they may push it out of the history.
+    pub reversible_to: Option<u64>,
 }
 
 impl<'a> Reconcile<'a> {
@@ -187,6 +184,8 @@ impl<'a> Reconcile<'a> {
         let transactions = limits.batches(&found.writes).len();
         let is_atomic = transactions <= 1;
         warn_unless_atomic(transactions);
+        let is_reversible = is_atomic || check_reversible(self.client, &self.ranges[0], found.revision, counts).await?;
+        let reversible_to = is_reversible.then_some(found.revision);
         let leased = found.writes.iter().filter(|write| write.has_lease()).count();
         if leased > 0 {
             warn(format_args!(
@@ -202,7 +201,7 @@ impl<'a> Reconcile<'a> {
             self.check_skipped(&found)?;
             return Ok(None);
         }
-        Ok(Some(Plan { differences: found, limits, counts, is_atomic }))
+        Ok(Some(Plan { differences: found, limits, counts, is_atomic, reversible_to }))
     }
 
     async fn compare(&self) -> Result<Differences<'a>, Error> {
@@ -257,7 +256,7 @@ impl<'a> Reconcile<'a> {
     /// Writes the differences, and checks the result. If they fit into one transaction, it writes
     /// all or none. Otherwise it leaves out the keys that other clients have changed.
     pub async fn apply(&self, out: &mut Printer, plan: Plan<'a>) -> Result<()> {
-        let Plan { differences: mut planned, limits, counts, is_atomic } = plan;
+        let Plan { differences: mut planned, limits, counts, is_atomic, .. } = plan;
         if let Some(saved) = self.saved.filter(|_| !is_atomic) {
             // Other clients may have filled the history during the confirmation.
             let room_bytes = Limits::read(self.client, &self.ranges[0], saved.revision).await?.history_room_bytes;

@@ -55,6 +55,19 @@ pub fn warn_unless_atomic(transactions: usize) {
     }
 }
 
+/// Returns whether the history will still have the current `revision` after these writes. If not,
+/// warns about the values that would be lost.
+pub async fn check_reversible(client: &Client, range: &Range, revision: u64, counts: Counts) -> Result<bool, Error> {
+    let is_reversible = counts.history_bytes <= Limits::read(client, range, revision).await?.history_room_bytes;
+    if !is_reversible && counts.updated + counts.deleted > 0 {
+        warn(
+            "warning: this change is too large for the history, so only backups could take it back. To keep the \
+             current values, first run `raftkv backup FILE`",
+        );
+    }
+    Ok(is_reversible)
+}
+
 /// Fails if the store would reach its quota before the last transaction.
 pub async fn check_quota(client: &Client, counts: Counts) -> Result<()> {
     let room_bytes = client.status().await?.quota_room_bytes;

@@ -9,7 +9,9 @@ use raftkv_store::undo::{ChangedKey, Decision, Difference, Policy, Reason, Rules
 
 use super::ReconcileOptions;
 use super::report::{self, Summary};
-use super::transactions::{Limits, Writer, check_quota, find_forbidden, operation, warn_unless_atomic};
+use super::transactions::{
+    Limits, Writer, check_quota, check_reversible, find_forbidden, operation, warn_unless_atomic,
+};
 use crate::error::{CommandError, Result, warn};
 use crate::printer::Printer;
 use crate::source::revision::Revision;
@@ -67,6 +69,8 @@ pub async fn run(
     plan.check(out, is_dry_run)?;
     check_quota(client, plan.tally.counts).await?;
     warn_unless_atomic(plan.transactions.len());
+    let is_reversible = plan.transactions.len() <= 1
+        || check_reversible(client, &first_key(&revision), revision.read_until, plan.tally.counts).await?;
     if writes.iter().any(Difference::has_lease) {
         warn("warning: this changes keys with a lease or a TTL. If one is a lock, two clients may hold it");
     }
@@ -89,7 +93,7 @@ pub async fn run(
     {
         saved.save(&revision)?;
     }
-    if !plan.transactions.is_empty() {
+    if is_reversible && !plan.transactions.is_empty() {
         warn(format_args!("to undo this, revert the same keys with --to {}", revision.read_until));
     }
     let summary = plan.write(client, &limits, revision.read_until, options.exclude_changed).await?;
@@ -103,8 +107,12 @@ async fn refresh(client: &Client, revision: &mut Revision, options: &UndoOptions
     if options.common.include_leased {
         mark_ended_leases(client, &mut revision.keys).await?;
     }
-    let first = Range::Key(revision.keys[0].key().to_vec());
-    Limits::read(client, &first, revision.number).await
+    Limits::read(client, &first_key(revision), revision.number).await
+}
+
+/// Returns a small range that the user may read.
+fn first_key(revision: &Revision) -> Range {
+    Range::Key(revision.keys[0].key().to_vec())
 }
 
 /// Marks the keys whose earlier lease no longer exists. A TTL ends with the write that replaces it.

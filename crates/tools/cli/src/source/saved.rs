@@ -70,6 +70,14 @@ impl SavedSource {
     /// Returns the source that an earlier run has saved, if there is one.
     pub fn load<T: DeserializeOwned>(&self) -> Result<Option<T>> {
         if !self.path.exists() {
+            // The directory is missing unless a command has ever saved its source.
+            for other in self.path.parent().and_then(|directory| fs::read_dir(directory).ok()).into_iter().flatten() {
+                warn(format_args!(
+                    "an unfinished command has saved its source to {}; repeat that command with the same keys to \
+                     finish it",
+                    other.map_err(|error| CommandError::File(error.to_string()))?.path().display()
+                ));
+            }
             return Ok(None);
         }
         let path = self.path.display();
