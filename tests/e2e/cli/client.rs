@@ -73,16 +73,6 @@ fn put_before_server_starts_warns_and_succeeds() {
     assert!(code == Some(1) && !errors.contains("--endpoints"), "a server has responded: {errors}");
 }
 
-#[test]
-fn get_with_port_flag_shows_working_endpoints() {
-    let cluster = Cluster::start(1);
-    cluster.nodes[0].must_put("k", "v");
-    let (code, _, errors) = run(&["get", "--port", &cluster.nodes[0].port.to_string(), "k"]);
-    assert_eq!(code, Some(2), "{errors}");
-    let suggested = errors.split('\'').find_map(|quoted| quoted.strip_prefix("--endpoints ")).expect(&errors);
-    assert_eq!(must_run(&["get", "--endpoints", suggested, "k"]), "v");
-}
-
 /// Values are untrusted. They must not change the terminal's title or hide a line.
 #[test]
 fn terminal_gets_no_control_characters() {

@@ -94,7 +94,7 @@ fn every_setting_survives_the_round_trip() {
 
 #[test]
 fn text_that_resembles_another_type_stays_text() {
-    for text in ["true", "7", "007", "1.5", "[a]", "a\x7f"] {
+    for text in ["true", "7", "007", "1.5", "[a]", "a\"b"] {
         let printed = config("", &["--data-dir", text], &[]).unwrap();
         let value = |printed: &str| Some(printed.split_once("\ndata-dir = ")?.1.split_once(' ')?.0.to_owned());
         assert_eq!(value(&config(&printed, &[], &[]).unwrap()), Some(value(&printed).unwrap()), "{text}");
@@ -130,7 +130,7 @@ fn errors_name_the_line_and_the_remedy() {
         ("join = 'x'", "'join in kv.toml, line 2'"),
         ("tick = 100ms", "kv.toml, line 2: invalid TOML"),
         ("name = 'again'", "kv.toml, line 2: invalid TOML: duplicate key"),
-        ("allow-plain = 'no'", "invalid value 'no' for 'allow-plain in kv.toml, line 2'"),
+        ("allow-plain = 'maybe'", "invalid value 'maybe' for 'allow-plain in kv.toml, line 2'"),
         ("allow-plain = []", "line 2: allow-plain takes true or false"),
         ("data-dir = ['a', 'b']", "line 2: data-dir takes a string or an integer, not a TOML array"),
         ("backup-to = false", "not a TOML boolean"),
@@ -141,5 +141,5 @@ fn errors_name_the_line_and_the_remedy() {
         assert!(error.contains(expected), "{line}: {error}");
     }
     let error = config("", &["--config", "missing.toml"], &[]).unwrap_err();
-    assert!(error.contains("cannot read the configuration file missing.toml"), "{error}");
+    assert!(error.contains("cannot read the configuration file /") && error.contains("/missing.toml"), "{error}");
 }

@@ -18,6 +18,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use hyper::header::{ACCEPT_LANGUAGE, HOST, HeaderName, ORIGIN, USER_AGENT};
 use hyper::http::uri::Authority;
 use hyper::{HeaderMap, StatusCode, Uri};
+use raftkv_base::message::quote;
 use raftkv_cluster::{Address, Scheme};
 
 use super::error::{ApiError, quoted};
@@ -59,7 +60,11 @@ impl fmt::Display for Origin {
 /// Why a request is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OriginError {
-    #[error("web pages from {0} may not use this server; to allow them, start it with --allow-origin {0}")]
+    #[error(
+        "web pages from {origin} may not use this server; to allow them, start it with --allow-origin {argument}",
+        origin = .0,
+        argument = quote(.0.to_string())
+    )]
     ForeignPage(Origin),
     /// A page with an opaque origin, or a cross-site link.
     #[error("a web page from another site sent this request; open the address directly instead")]
@@ -67,9 +72,9 @@ pub enum OriginError {
     /// Holds the host, with its port.
     #[error(
         "{} is not a name of this server; use localhost or an IP address, or start the server with \
-         --allow-origin http://{}",
+         --allow-origin {}",
         quoted(split_port(.0).0.as_bytes()),
-        .0.escape_debug()
+        quote("http://".to_owned() + .0)
     )]
     UnknownHost(String),
 }

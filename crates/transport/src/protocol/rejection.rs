@@ -5,6 +5,7 @@
 
 use hyper::header::{HeaderMap, HeaderName};
 use hyper::{Method, StatusCode};
+use raftkv_base::message::quote;
 use strum::VariantArray;
 
 use super::frame::FrameError;
@@ -171,7 +172,7 @@ pub(crate) enum RequestError {
 }
 
 fn curl_example(client_url: &Option<String>) -> String {
-    client_url.as_ref().map(|url| format!(", as in: curl {url}/my-key")).unwrap_or_default()
+    client_url.as_ref().map(|url| format!(", as in: curl {}", quote(format!("{url}/my-key")))).unwrap_or_default()
 }
 
 impl RequestError {
