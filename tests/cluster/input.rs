@@ -60,6 +60,8 @@ fn value_is_stored_unchanged_or_refused() {
     shell.must_fail("put k --file /dev/zero", 2, &["limit of 4 MiB"]);
     shell.must_fail("put k -- two words", 2, &["quote a value"]);
     shell.must_fail("txn notes", 2, &["--file notes"]);
+    shell.must_fail(r#"txn {"then":[{"put":{"key":"a","value":"1"}}],"then":[]}"#, 2, &["duplicate field"]);
+    shell.with("RAFTKV_TOKEN", "token\r").must_fail("get k", 2, &["Windows line ending"]);
     shell.must_fail("backup nas:/kv/", 2, &["HOST:PATH"]);
 }
 

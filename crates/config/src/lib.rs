@@ -182,6 +182,7 @@ pub struct Config {
     /// With --join URL, the default is the local address of the connection to the cluster, with
     /// port 9021. To move a member, restart it with new URLs. It notifies the others.
     #[arg(long, list("+"), value_name = "URL+URL", value_parser = value(own_urls), help_heading = "Addresses")]
+    #[arg(protective())]
     pub advertise_peer: Option<PeerUrls>,
 
     /// Addresses to listen on for peers [default: this member's peer URLs]

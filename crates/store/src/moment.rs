@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 pub use crate::state::Moment;
 
 /// The forms that [`parse`] accepts, for use in an error message.
-pub const FORMS: &str = "a revision, a time with a zone like 2026-03-06T17:00:00Z, or a duration ago like 10m";
+pub const FORMS: &str =
+    "a revision, a time like 2026-03-06T17:00:00Z or 2026-03-06 18:00 +0100, or a duration ago like 10m";
 
 /// The last time that RFC 3339 can express.
 const MILLIS_MAX: u64 = 253_402_300_799_999;
@@ -29,8 +30,8 @@ const TIME_FORMATS: [&str; 9] = [
     "%a %F %T%.f %#z",
     // `date -u`
     "%a %b %e %T %#z %Y",
-    // `date -R` and HTTP
-    "%a, %d %b %Y %T %#z",
+    // `date -R` and HTTP, whose comma has become a period.
+    "%a. %d %b %Y %T %#z",
 ];
 
 /// Parses a revision, a time with a zone, or a duration before `now`.
@@ -60,6 +61,8 @@ pub fn is_now(text: &str) -> bool {
 fn parse_time(text: &str) -> Option<Time> {
     // The names of other zones are ambiguous: CST is used in China, Cuba and Chicago.
     let text = text.to_ascii_uppercase().replace("UTC", "Z").replace("GMT", "Z");
+    // ISO 8601 allows a decimal comma, and `date -Ins` prints one.
+    let text = text.replace(',', ".");
     let time = TIME_FORMATS.iter().find_map(|format| DateTime::parse_from_str(&text, format).ok())?;
     // `%Y` would read 26-03-06 as a day in the year 26.
     (time.year() >= 1000).then(|| Time(time.timestamp_millis().try_into().unwrap_or(0)))
@@ -143,8 +146,15 @@ mod tests {
             let seconds = rng.i64(0..70_000_000) * 60;
             let utc = DateTime::from_timestamp(seconds, 0).unwrap();
             let local = utc.with_timezone(&chrono::FixedOffset::east_opt(rng.i32(-12..=14) * 3600).unwrap());
-            let offsets =
-                ["%FT%T%:z", "%FT%T%z", "%F %T %z", "%F %T%:::z", "%F %R%:z", "%F %T%.9f %z CET", "%a, %d %b %Y %T %z"];
+            let offsets = [
+                "%FT%T,000%:z",
+                "%FT%T%z",
+                "%F %T %z",
+                "%F %T%:::z",
+                "%F %R%:z",
+                "%F %T%.9f %z CET",
+                "%a, %d %b %Y %T %z",
+            ];
             let names = [
                 "%FT%RZ",
                 "%Ft%Tz",

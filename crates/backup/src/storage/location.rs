@@ -40,19 +40,23 @@ impl Location {
             None if text.is_empty() => Err(format!("the URL is empty; {FORMS}")),
             None if lossy.starts_with("s3:") || lossy.starts_with("s3//") => Err(format!("the URL lacks ://; {FORMS}")),
             None if text == "-" => Err(format!("this command cannot use stdin or stdout; {FORMS}")),
-            None => match typed_path::check(text.as_ref()) {
-                Ok(()) => Ok(Location::Path(text.into())),
-                Err(why) => Err(format!("{why}. Backups can be in a path, file:///PATH or s3://BUCKET/PREFIX")),
-            },
+            None => Location::path(text.into()),
             Some(("file", path)) if path.starts_with('/') => {
                 let decoded = OsString::from_vec(percent_decode_str(path).collect());
-                Ok(Location::Path(decoded.into()))
+                Location::path(decoded.into())
             }
             Some(("file", _)) => Err("a file URL must have an absolute path and no host; use file:///PATH".to_owned()),
             Some(("s3", rest)) => S3Url::parse(rest).map(Location::S3),
             Some(_) => {
                 Err(format!("the URL has an unknown scheme; {FORMS}, and set the S3 server in AWS_ENDPOINT_URL"))
             }
+        }
+    }
+
+    fn path(path: PathBuf) -> Result<Self, String> {
+        match typed_path::check(&path) {
+            Ok(()) => Ok(Location::Path(path)),
+            Err(why) => Err(format!("{why}. Backups can be in a path, file:///PATH or s3://BUCKET/PREFIX")),
         }
     }
 }
@@ -76,6 +80,10 @@ impl S3Url {
         }
 
         let is_prefix = key.is_empty() || key.ends_with('/');
+        // Only a request could tell whether such a prefix exists, so a final slash confirms it.
+        if !is_prefix && let Some(why) = typed_path::mistake(&format!("/{key}")) {
+            return Err(format!("the S3 key {why}. To use that name as a prefix, end it with a slash"));
+        }
         if key.len() > KEY_BYTES_MAX {
             return Err(INVALID_KEY.to_owned());
         }
@@ -106,9 +114,13 @@ mod tests {
 
     #[test]
     fn paths_and_urls_are_parsed() {
-        for (text, shown) in
-            [("/a/b", "/a/b"), ("file:///a%20b", "/a b"), ("s3://b/", "s3://b"), ("s3://b/p/q/", "s3://b/p/q")]
-        {
+        for (text, shown) in [
+            ("/a/b", "/a/b"),
+            ("file:///a%20b", "/a b"),
+            ("s3://b/", "s3://b"),
+            ("s3://b/p # q/", "s3://b/p # q"),
+            ("s3://b/p/q/", "s3://b/p/q"),
+        ] {
             assert_eq!(Location::parse(text.as_ref()).unwrap().to_string(), shown);
         }
     }
@@ -118,6 +130,9 @@ mod tests {
         for text in [
             "",
             "-",
+            "file:///hunter2 # nightly",
+            "s3://b/hunter2 # nightly",
+            "s3://b/hunter2 ",
             "hunter2@nas:/kv",
             "s3://",
             "s3:/hunter2",

@@ -25,7 +25,7 @@ const RECIPIENTS: [&str; 2] = [
 fn protective_flags() -> Value {
     let urls = ["http://a:1", "http://b:1"];
     json!({
-        "id": 2, "cluster": urls, "join": urls, "data-dir": "data",
+        "id": 2, "cluster": urls, "join": urls, "advertise-peer": urls, "data-dir": "data",
         "config": "/dev/null", "auto-rejoin": false, "redis-scripts": false, "listen-peer": ["a:1", "b:1"],
         "tls-require-client-cert": true, "tls-cert-login": false,
         "tls12-cipher-suites": ["TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384"],
@@ -42,7 +42,7 @@ fn ordinary_flags() -> [Value; 4] {
         json!({
             "moved-from": urls,
             "last-resort": true, "name": "a: #b", "port": 0, "listen": ["a:1", "b:1"], "listen-redis": "a:1",
-            "advertise-peer": urls, "advertise-client": urls, "advertise-redis": "a:1",
+            "advertise-client": urls, "advertise-redis": "a:1",
             "redis-allow-flush": true, "allow-origin": urls, "allow-plain": true, "tls-name": hosts,
             "peer-tls-name": hosts, "listen-plain": ["a:1", "b:1"], "listen-metrics": ["a:1", "b:1"],
         }),

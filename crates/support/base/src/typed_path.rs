@@ -21,13 +21,17 @@ pub fn shown(path: &Path) -> PathBuf {
     path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }
 
-fn mistake(text: &str) -> Option<&'static str> {
-    let first_component = text.split('/').next().unwrap_or_default();
+/// Returns why a path is evidently a mistake. The reason continues the words "the path".
+pub fn mistake(text: &str) -> Option<&'static str> {
+    let (first_component, is_nested) = text.split_once('/').map_or((text, false), |(first, _)| (first, true));
     // A digit follows the colon of a time, as in `backup-17:00`, and the sign in `Copy #2`.
     let is_no_number = |rest: &str| !rest.starts_with(|c: char| c.is_ascii_digit());
-    let has_host = first_component.split_once(':').is_some_and(|(_, rest)| is_no_number(rest));
-    Some(if text.starts_with(['~', '$']) {
-        "starts with ~ or $, which only a shell expands; write the full path"
+    let has_host = first_component.split_once(':').is_some_and(|(_, rest)| {
+        let is_port = is_nested && rest.len() > 2 && rest.parse::<u16>().is_ok();
+        is_port || is_no_number(rest)
+    });
+    Some(if text.starts_with(['~', '$', '%']) || text.contains("/$") || text.contains("${") {
+        "starts with ~ or includes a variable, which only a shell expands; write the full path"
     } else if text.starts_with(QUOTES) || text.ends_with(QUOTES) {
         "includes quotes; remove them"
     } else if text.split_once(" #").is_some_and(|(_, rest)| is_no_number(rest)) {
@@ -35,8 +39,8 @@ fn mistake(text: &str) -> Option<&'static str> {
     } else if text.trim() != text || text.contains(char::is_control) {
         "has white space at one end, or a control character such as a Windows line ending; remove it"
     } else if has_host || first_component.ends_with(':') || text.starts_with(r"\\") {
-        "looks like HOST:PATH on another machine; mount that file system and use the mount point, or start a local \
-         path with ./"
+        "looks like HOST:PATH, a URL or a Windows path; mount a remote file system and use its mount point, or start \
+         a local path with ./"
     } else {
         return None;
     })
@@ -49,12 +53,24 @@ mod tests {
     #[test]
     fn evident_mistake_is_named() {
         for (paths, cause) in [
-            (&["~", "~/kv", "~ann/kv", "$HOME/kv"][..], "only a shell expands"),
+            (
+                &["~", "~/kv", "~ann/kv", "$HOME/kv", "/var/$USER/kv", "kv-${ID}", r"%APPDATA%\kv"][..],
+                "only a shell expands",
+            ),
             (&["\"/kv\"", "'kv'", "/kv\"", "“kv”"], "quotes"),
             (&["/kv # the data", "/kv #data"], "comment"),
             (&["/kv ", " /kv", "/kv\r", "/kv\t# data", "/kv\u{a0}"], "white space"),
             (
-                &["nas:/kv", "kv@nas:kv", "nas:", "10.0.0.1:/kv", "[2001:470::1]:/kv", r"C:\kv", r"\\nas\kv"],
+                &[
+                    "nas:/kv",
+                    "kv@nas:kv",
+                    "nas:",
+                    "minio:9000/kv",
+                    "10.0.0.1:/kv",
+                    "[2001:470::1]:/kv",
+                    r"C:\kv",
+                    r"\\nas\kv",
+                ],
                 "HOST:PATH",
             ),
         ] {
@@ -66,7 +82,17 @@ mod tests {
 
     #[test]
     fn unusual_path_is_accepted() {
-        for path in ["kv", "my kv", "./~", "./nas:/kv", "/a:b", "kv~", "2026-03-06T17:00:00Z.backup", "Ann's/Copy #2"] {
+        for path in [
+            "kv",
+            "my kv",
+            "./~",
+            "./nas:/kv",
+            "/a:b",
+            "17:00/kv",
+            "kv~",
+            "2026-03-06T17:00:00Z.backup",
+            "Ann's/Copy #2",
+        ] {
             assert_eq!(check(Path::new(path)), Ok(()), "{path}");
         }
     }

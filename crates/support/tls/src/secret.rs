@@ -5,9 +5,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::{env, fmt, fs};
 
-use raftkv_base::hex;
 use raftkv_base::message::quote;
 use raftkv_base::text::trimmed_lines;
+use raftkv_base::{hex, typed_path};
 
 use crate::authority::{Authority, CaKind, UserCertificate};
 use crate::certificate::read;
@@ -138,7 +138,7 @@ impl SecretSource {
             SecretSource::File(path) => {
                 let name = path.display().to_string();
                 match read(path) {
-                    Ok(content) => Secrets::parse(&content, &name),
+                    Ok(content) => Secrets::parse(&content, &typed_path::shown(path).to_string_lossy()),
                     // After `--secret-file $(cat secret)`, the path is the secret. Do not print it.
                     Err(_) if Secrets::parse(&name, "").is_ok() => Err(Error::SecretAsPath),
                     Err(error) => Err(error),

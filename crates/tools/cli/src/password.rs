@@ -69,5 +69,8 @@ impl PasswordSource<'_> {
 pub fn variable(name: &str) -> Result<Option<String>> {
     let Some(value) = env::var_os(name) else { return Ok(None) };
     reject_empty(name, &value).map_err(CommandError::Usage)?;
+    if value.as_encoded_bytes().ends_with(b"\r") {
+        return Err(CommandError::Usage(format!("{name} ends with a carriage return; remove the Windows line ending")));
+    }
     value.into_string().map(Some).map_err(|_| CommandError::Usage(format!("{name} is not valid UTF-8")))
 }

@@ -107,8 +107,8 @@ fn invalid_security_flag_exits_2_and_leaks_nothing() {
     let shell = Shell::new(&cluster);
     shell.write("passphrase", "hidden\n");
     for (line, parts) in [
-        ("get k --secret-file missing", &["cannot read missing"][..]),
-        ("get k --secret-file passphrase", &["line 1 of passphrase", "raftkv secret new"]),
+        ("get k --secret-file missing", &["cannot read /", "/missing: "][..]),
+        ("get k --secret-file passphrase", &["line 1 of /", "/passphrase is", "raftkv secret new"]),
         ("get k --cacert passphrase --endpoints https://a", &["passphrase has no certificate"]),
         ("user list --cert passphrase", &["--cert needs --key"]),
         ("get k --password-file passphrase", &["--password-file needs --user"]),

@@ -215,7 +215,7 @@ impl Restore {
         if raftkv_log::offline::is_in_use(&member_directory::nested_store(&self.data_dir)) {
             return Err(CommandError::Failed(format!(
                 "a member is still running in {}; stop it",
-                self.data_dir.display()
+                typed_path::shown(&self.data_dir).display()
             )));
         }
         let member = self.data_dir.join(MEMBER);

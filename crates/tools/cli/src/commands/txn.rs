@@ -56,10 +56,11 @@ impl Txn {
 
 impl ClientCommand for Txn {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
-        let json = serde_json::from_slice(&self.json()?)
-            .map_err(|error| CommandError::Usage(format!("the transaction is not valid JSON: {error}")))?;
-        let txn = serde_json::from_value(json)
-            .map_err(|error| Error::Rejected(format!("not applied: invalid transaction: {error}").into()))?;
+        // Parsing into a `Value` first would silently drop the first of two equal fields.
+        let txn = serde_json::from_slice(&self.json()?).map_err(|error| {
+            let problem = if error.is_data() { "invalid" } else { "not valid JSON" };
+            CommandError::Usage(format!("the transaction is {problem}: {error}"))
+        })?;
         let result = client.txn(&txn).await?;
         ignore_closed_pipe(out.json(&json!(result)))?;
         if !result.succeeded {

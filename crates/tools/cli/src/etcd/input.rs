@@ -1,16 +1,22 @@
 //! Reads etcd's flags, variables and configuration file, with etcd's syntax and precedence.
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::fmt::Display;
 
 use raftkv_base::{text, typed_path};
 use raftkv_config::DeferredLogLine;
+use raftkv_config::kind::reject_empty;
 use raftkv_config::sources::Variables;
 use raftkv_config::values::boolean;
 use serde::Deserialize;
 use yaml_serde::Value as Yaml;
 
 use super::table::{EtcdSetting, SETTINGS};
+
+/// The settings that select the data directory or the cluster. etcd takes an empty value for the
+/// default, with which the member would start an empty store after a failed substitution.
+const NEVER_EMPTY: [&str; 3] = ["name", "data-dir", "initial-cluster"];
 
 /// What the command line asks for.
 pub enum EtcdInvocation {
@@ -111,6 +117,10 @@ pub fn read(
     }
 
     let Some(SettingValue { text: path, .. }) = values.remove("config-file") else {
+        for name in NEVER_EMPTY.into_iter().filter(|name| values.get(name).is_none()) {
+            let variable = format!("ETCD_{}", name.to_uppercase().replace('-', "_"));
+            variables.get(OsStr::new(&variable)).map_or(Ok(()), |text| reject_empty(&variable, text))?;
+        }
         return Ok(EtcdInvocation::Serve(values));
     };
     let file = read_file(&path, notices)?;
@@ -152,6 +162,9 @@ fn read_flags(flags: &[String]) -> Result<EtcdInvocation, String> {
             None if setting.is_boolean => "true",
             None => words.next().ok_or_else(|| format!("--{name} needs a value"))?,
         };
+        if NEVER_EMPTY.contains(&setting.name) {
+            reject_empty(&format!("--{name}"), text.as_ref())?;
+        }
         values.set(setting, text, format!("--{name}"))?;
     }
     Ok(EtcdInvocation::Serve(values))
@@ -220,6 +233,9 @@ fn read_file(path: &str, notices: &mut Vec<DeferredLogLine>) -> Result<Values, S
             let text = to_text(value, &place)?;
             if !text.is_empty() {
                 values.set(setting, &text, place)?;
+            } else if setting.name == "data-dir" {
+                // This is no error, because etcd's sample file has that line.
+                notices.push(DeferredLogLine::Warning(format!("{place} is empty; using the default directory")));
             }
         } else if value.is_mapping() {
             return Err(format!("{place} is an unknown section; correct or remove it"));
@@ -339,5 +355,19 @@ mod tests {
         let (values, notices) = read_saved(b"name: a\n---\nname: b\n");
         assert_eq!(values.text("name"), Some("a"));
         assert!(format!("{notices:?}").contains("after `---`"), "{notices:?}");
+    }
+
+    #[test]
+    fn empty_name_directory_or_cluster_is_refused() {
+        let error = |flags: &[&str], variable: &str| {
+            let flags = Vec::from_iter(flags.iter().map(ToString::to_string));
+            read(&flags, &[(variable.into(), "".into())].into(), &mut Vec::new()).err().unwrap_or_default()
+        };
+        for variable in ["ETCD_NAME", "ETCD_DATA_DIR", "ETCD_INITIAL_CLUSTER"] {
+            assert!(error(&[], variable).starts_with(&format!("{variable} is empty")));
+            assert_eq!(error(&["--name=a", "--data-dir=a", "--initial-cluster=a"], variable), "");
+        }
+        assert!(error(&["--data-dir="], "ETCD_LOG_LEVEL").starts_with("--data-dir is empty"));
+        assert!(format!("{:?}", read_saved(b"data-dir: ~").1).contains("using the default directory"));
     }
 }
