@@ -216,7 +216,8 @@ async fn successor_finishes_an_interrupted_deletion() {
 
 #[tokio::test]
 async fn change_after_the_listing_stops_the_deletion() {
-    let changes: [(&str, fn(&mut Term)); 4] = [
+    type Change = fn(&mut Term);
+    let changes: [(&str, Change); 4] = [
         ("a voter wants a longer retention", |term| {
             term.now.agreed_policy = Some(BackupPolicy { retention: 2 * POLICY.retention, ..POLICY })
         }),
