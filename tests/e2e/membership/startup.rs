@@ -133,6 +133,7 @@ fn listen_flags_wait_for_their_address() {
 fn member_finds_its_entry_with_nonlocal_bind() {
     let Some(mut cluster) = three_machines(&[&ADDRESSES.replace("0.0.0.2:", "0.0.0.12:")]) else { return };
     shell_on(&cluster.nodes[1], "ip address add 10.0.0.12/24 dev eth0");
+    cluster.nodes[1].host = [10, 0, 0, 12].into();
     cluster.nodes.iter().for_each(|node| shell_on(node, "echo 1 > /proc/sys/net/ipv4/ip_nonlocal_bind"));
     cluster.start_all();
     assert_eq!(ids(&cluster), [1, 2, 3]);
