@@ -37,6 +37,11 @@ const BACKUPS: &[Definition] = &[
     (BACKUP_ALLOW_PLAINTEXT, |value| (value == 0).to_string()),
 ];
 
+/// Returns whether a voter has announced that it rejects plaintext.
+pub(crate) fn requires_tls(announced: &MemberSettings) -> bool {
+    announced.get(ACCEPTS_PLAINTEXT).is_some_and(|setting| setting.value == 0)
+}
+
 /// Describes all shared settings. The backup settings are left out if no voter takes backups.
 pub fn statuses(settings: &SharedSettings) -> Vec<SettingStatus> {
     let backups = if settings.value(BACKUP_TO) == Some(0) { &[] } else { BACKUPS };

@@ -243,8 +243,9 @@ fn stopped_member_leaves_no_thread_or_file_open() {
     }
     in_own_process(async || {
         let count = || ["/proc/self/task", "/proc/self/fd"].map(|path| fs::read_dir(path).unwrap().count());
-        let (before, backups) = (count(), TempDir::new().unwrap());
+        let before = count();
         for is_graceful in [true, false] {
+            let backups = TempDir::new().unwrap();
             let mut config = Config::temporary();
             config.backups.backup_to = Some(backups.path().to_str().unwrap().to_owned());
             let server = Server::start(config).await.unwrap();

@@ -70,6 +70,9 @@ fn auth_waits_for_the_last_plaintext_voter() {
     cluster.nodes.iter_mut().for_each(|node| restart(node, &["--allow-plain"]));
     cluster.nodes[..2].iter_mut().for_each(|node| restart(node, &[]));
     assert!(!is_enabled(&cluster.nodes[0]) && !is_enabled(&cluster.nodes[1]));
+    cluster.nodes[0].wait_logged("authentication stays off until every voter", 1);
+    block_on(cluster.nodes[0].client().add_user("web", None)).unwrap();
+    wait_for("the problem", || command_at(&cluster.nodes[0], "status").1.contains("AuthenticationOff").then_some(()));
     restart(&mut cluster.nodes[2], &[]);
     assert!(is_enabled(&cluster.nodes[2]));
 }

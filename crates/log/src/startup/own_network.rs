@@ -11,10 +11,11 @@
 //! | 10.1.0.3 | A stale DNS record | 10.1.0.7, which is in that subnet |
 //! | 127.0.1.1 | Debian's `/etc/hosts` | 10.1.0.7, which is in the other member's subnet |
 //! | Both addresses | systemd's resolver, for the machine's own name | 10.1.0.7, likewise |
+//! | The public address | A hosting provider's `/etc/hosts` | It waits, because the other member contradicts that. |
 //! | Nothing | DNS is not ready | It waits. |
 //!
-//! If no subnet matches, as behind NAT, the member waits and asks for listen addresses. It never
-//! falls back to the default route, which usually leads through the public interface.
+//! If no subnet matches, as behind NAT, or if several do, the member waits and asks for listen
+//! addresses. It never falls back to the default route, which usually leads to the internet.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -64,7 +65,7 @@ impl OwnNetwork {
             return failure.map_or(Ok(()), Err);
         }
 
-        let list = Vec::from_iter(found.iter().map(IpAddr::to_string)).join(" and ");
+        let list = list(&found);
         if self.addresses.set(found) {
             info!("accepting plaintext only on loopback and at {list}; for other addresses, set {flags}");
             if let Some(failure) = failure {
@@ -93,26 +94,20 @@ impl OwnNetwork {
         if resolved.is_empty() {
             return Err(format!("{host} does not resolve"));
         }
-        if let [address] = resolved[..]
-            && !address.is_loopback()
-            && is_own(address)
-        {
-            return Ok([address].into());
-        }
         if !url.has_name() {
-            return Err(format!("this machine does not have the address {host}"));
+            let addresses = is_own(resolved[0]).then(|| BTreeSet::from_iter(resolved));
+            return addresses.ok_or_else(|| format!("this machine does not have the address {host}"));
         }
 
-        let mut interfaces = interfaces().map_err(|error| format!("the interfaces cannot be listed ({error})"))?;
-        // Within a subnet, prefer the address that the name has.
-        interfaces.sort_by_key(|interface| !resolved.contains(&interface.address));
-        if let Some(found) = by_own_name(&resolved, &interfaces) {
-            return Ok(found);
-        }
+        let interfaces = interfaces().map_err(|error| format!("the interfaces cannot be listed ({error})"))?;
         let others = JoinSet::from_iter(self.other_urls.iter().cloned().map(resolve)).join_all().await;
-        by_other_members(&resolved, &others, &interfaces).ok_or_else(|| {
-            let list = Vec::from_iter(resolved.iter().map(IpAddr::to_string)).join(" and ");
-            format!("{host} resolves to {list}, which does not identify one network of this machine")
+        choose(&resolved, &others, &interfaces).ok_or_else(|| {
+            let own = list(&resolved);
+            let others = list(&BTreeSet::from_iter(others.into_iter().flatten()));
+            format!(
+                "{host} resolves to {own}, which does not identify one network of this machine (the other members \
+                 resolve to {others})"
+            )
         })
     }
 }
@@ -121,23 +116,41 @@ async fn resolve(url: PeerUrl) -> Vec<IpAddr> {
     look_up(&url).await.iter().map(|address| address.ip().to_canonical()).collect()
 }
 
-/// Returns the listen addresses if those of the member's own name lead to exactly one subnet.
-fn by_own_name(resolved: &[IpAddr], interfaces: &[Interface]) -> Option<BTreeSet<IpAddr>> {
-    let found = Vec::from_iter(resolved.iter().filter_map(|ip| interface_for(*ip, interfaces)));
-    let is_one_subnet = found.iter().all(|interface| found[0].is_in_subnet(interface.address));
-    (!found.is_empty() && is_one_subnet).then(|| with_loopback(&found, resolved))
+fn list<'a>(addresses: impl IntoIterator<Item = &'a IpAddr>) -> String {
+    let addresses = Vec::from_iter(addresses.into_iter().map(IpAddr::to_string));
+    if addresses.is_empty() { "nothing".to_owned() } else { addresses.join(" and ") }
 }
 
-/// Returns the listen addresses in the subnets of the `others`, the addresses of each other member.
-fn by_other_members(resolved: &[IpAddr], others: &[Vec<IpAddr>], interfaces: &[Interface]) -> Option<BTreeSet<IpAddr>> {
-    // A URL that leads to this machine may be an alias of the ambiguous name.
+/// Returns the listen addresses for a name with the addresses `own`, or `None` if they are ambiguous.
+/// `others` has the addresses of each other member.
+fn choose(own: &[IpAddr], others: &[Vec<IpAddr>], interfaces: &[Interface]) -> Option<BTreeSet<IpAddr>> {
+    // A URL that leads to this machine may be an alias of the name in question.
     let is_remote = |ip: &&IpAddr| interfaces.iter().all(|interface| interface.address != **ip);
     let remote = others.iter().flatten().filter(is_remote);
-    let found = Vec::from_iter(remote.filter_map(|ip| interface_for(*ip, interfaces)));
+    let toward_others = Vec::from_iter(remote.filter_map(|ip| interface_for(*ip, interfaces)));
 
+    let mut found = Vec::from_iter(own.iter().filter_map(|ip| interface_for(*ip, interfaces)));
+    let is_confirmed = !toward_others.is_empty();
+    if found.is_empty() {
+        found = toward_others;
+    } else if is_confirmed {
+        found.retain(|named| toward_others.iter().any(|other| other.is_in_subnet(named.address)));
+    }
+
+    // A network may have an IPv4 and an IPv6 subnet, if the other members use both.
+    let is_same_network = |one: &Interface, other: &Interface| {
+        one.is_in_subnet(other.address) || (is_confirmed && one.address.is_ipv4() != other.address.is_ipv4())
+    };
+    let is_one_network = found.iter().all(|one| found.iter().all(|other| is_same_network(one, other)));
     let is_local = |addresses: &[IpAddr]| !addresses.is_empty() && addresses.iter().all(IpAddr::is_loopback);
-    let all_are_local = is_local(resolved) && !others.is_empty() && others.iter().all(|other| is_local(other));
-    (!found.is_empty() || all_are_local).then(|| with_loopback(&found, resolved))
+    let all_are_local = is_local(own) && !others.is_empty() && others.iter().all(|other| is_local(other));
+    if !is_one_network || (found.is_empty() && !all_are_local) {
+        return None;
+    }
+
+    // With an address such as 127.0.1.1, local clients can use the name too.
+    let loopback = own.iter().copied().filter(|ip| ip.is_ipv4() && ip.is_loopback());
+    Some(found.iter().map(|interface| interface.address).chain(loopback).collect())
 }
 
 /// Returns the interface that has this address, or else the first one in its subnet.
@@ -147,12 +160,6 @@ fn interface_for(ip: IpAddr, interfaces: &[Interface]) -> Option<&Interface> {
     }
     let exact = interfaces.iter().find(|interface| interface.address == ip);
     exact.or_else(|| interfaces.iter().find(|interface| interface.is_in_subnet(ip)))
-}
-
-/// Adds the loopback addresses of the name, such as 127.0.1.1, so that local clients can use it.
-fn with_loopback(found: &[&Interface], resolved: &[IpAddr]) -> BTreeSet<IpAddr> {
-    let loopback = resolved.iter().copied().filter(|ip| ip.is_ipv4() && ip.is_loopback());
-    found.iter().map(|interface| interface.address).chain(loopback).collect()
 }
 
 #[cfg(test)]
@@ -166,8 +173,7 @@ mod tests {
             [("127.0.0.1", 8), ("203.0.113.7", 24), ("10.1.0.7", 24), ("10.1.0.99", 24), ("2001:db8::7", 64)]
                 .map(|(address, prefix_bits)| Interface { address: parse(address)[0], prefix_bits });
         let others = Vec::from_iter(others.iter().map(|other| parse(other)));
-        let found =
-            by_own_name(&parse(own), &interfaces).or_else(|| by_other_members(&parse(own), &others, &interfaces));
+        let found = super::choose(&parse(own), &others, &interfaces);
         found.map(|found| Vec::from_iter(found.iter().map(IpAddr::to_string)).join(" "))
     }
 
@@ -186,6 +192,17 @@ mod tests {
     }
 
     #[test]
+    fn own_address_needs_no_member_in_its_subnet() {
+        assert_eq!(choose("10.1.0.7", &["10.2.0.2", ""]).as_deref(), Some("10.1.0.7"));
+    }
+
+    #[test]
+    fn dual_stack_network_gets_both_addresses() {
+        let found = choose("10.1.0.7 2001:db8::7", &["10.1.0.2 2001:db8::2"]);
+        assert_eq!(found.as_deref(), Some("10.1.0.7 2001:db8::7"));
+    }
+
+    #[test]
     fn members_on_one_machine_use_loopback() {
         assert_eq!(choose("127.0.0.2", &["127.0.0.3"]).as_deref(), Some("127.0.0.2"));
     }
@@ -195,6 +212,9 @@ mod tests {
         assert_eq!(choose("198.51.100.1", &["198.51.100.2"]), None, "behind NAT");
         assert_eq!(choose("127.0.1.1", &["10.2.0.2"]), None, "the other member is behind a router");
         assert_eq!(choose("127.0.1.1", &[""]), None, "the other member's name does not resolve yet");
+        assert_eq!(choose("203.0.113.7", &["10.1.0.2"]), None, "a hosting provider's /etc/hosts");
+        assert_eq!(choose("127.0.1.1", &["10.1.0.2", "203.0.113.2"]), None, "one member's entry is wrong");
+        assert_eq!(choose("10.1.0.7 2001:db8::7", &[]), None);
         assert_eq!(choose("127.0.1.1", &[]), None, "a single member");
         assert_eq!(choose("203.0.113.7 10.1.0.7", &[]), None);
     }

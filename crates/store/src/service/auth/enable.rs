@@ -14,11 +14,11 @@ use std::time::Duration;
 
 use raftkv_log::{Failure, Rejection};
 use tokio::time::sleep;
-use tracing::{debug, info};
+use tracing::{debug, info, warn};
 
 use crate::command::{AuthChange, Command, ROOT};
 use crate::service::{Error, Service, wait_until};
-use crate::settings::{ACCEPTS_PLAINTEXT, MemberSettings, SharedSettings};
+use crate::settings::{SharedSettings, requires_tls};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -62,6 +62,10 @@ impl Service {
             if is_done {
                 return;
             }
+            warn!(
+                "authentication stays off until every voter runs with the secret and without --allow-plain; to \
+                 enable it now, run `raftkv auth enable`"
+            );
             tokio::select! {
                 biased;
                 () = wait_until(&self.log, |store| store.auth().is_enabled()) => {
@@ -140,9 +144,4 @@ impl Service {
             Err(Failure::Unknown) => Err(Error::NotApplied(Rejection::NoLeader)),
         }
     }
-}
-
-/// Returns whether a voter has announced that it rejects plaintext.
-fn requires_tls(announced: &MemberSettings) -> bool {
-    announced.get(ACCEPTS_PLAINTEXT).is_some_and(|setting| setting.value == 0)
 }

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 use crate::command::ROOT;
 use crate::service::limits::quota::{self, AlarmCause};
 use crate::service::{Error, Hasher, Result, Service, Session};
-use crate::settings::{ACCEPTS_PLAINTEXT, QUOTA_BYTES, format_bytes};
+use crate::settings::{QUOTA_BYTES, format_bytes, requires_tls};
 use crate::state::{Requirement, State};
 use crate::state_machine::Store;
 use crate::verdict::{ClusterProblem, ProblemKind, Verdict, advise, judge};
@@ -132,10 +132,10 @@ impl Service {
         Some(ProblemKind::BackupLacksPasswords.problem(None, cause, action))
     }
 
-    /// Reports users whose permissions have no effect, although all voters require TLS. `root` does
+    /// Reports users whose permissions have no effect, although a voter requires TLS. `root` does
     /// not count, because a cluster with a secret always has it.
     fn auth_problem(&self) -> Option<ClusterProblem> {
-        let is_secured = self.log.read_settings(|settings| settings.agreed(ACCEPTS_PLAINTEXT)) == Some(0);
+        let is_secured = self.log.read_settings(|settings| settings.voters.values().any(requires_tls));
         let has_unchecked_users =
             |store: &Store| !store.auth().is_enabled() && store.auth().users().any(|(name, _)| name != ROOT);
         (is_secured && self.log.read_stale(has_unchecked_users)).then(|| {

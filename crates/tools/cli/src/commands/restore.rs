@@ -184,7 +184,7 @@ impl Restore {
     fn create_empty(&self) -> Result<()> {
         let _etcd_lock = self.lock_etcd_database()?;
         restore::create_empty(&self.target()?, only_member(), self.first_revision()).map_err(CommandError::failed)?;
-        self.finish("created an empty store", false)
+        self.finish("created a store without keys, users or roles", false)
     }
 
     /// Puts the new store in its place, and prints the next steps.
