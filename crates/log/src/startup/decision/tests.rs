@@ -204,7 +204,7 @@ impl Facts {
         let others = flags.seeds().into_iter().filter(|seed| *seed != url("kv1"));
         let responses = others.map(|url| (url, Err(DiscoveryError::Unreachable("refused".to_owned())))).collect();
         let directory = EmptyDirectory { directory_id: OWN_DIRECTORY, ..EmptyDirectory::default() };
-        Facts { flags, directory, survey: Survey { responses, has_listened: true, former_cluster: None } }
+        Facts { flags, directory, survey: Survey { responses, has_listened: true, ..Survey::default() } }
     }
 
     fn response(mut self, host: &str, response: Result<Report, DiscoveryError>) -> Self {
