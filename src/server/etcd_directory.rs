@@ -97,8 +97,8 @@ impl UsableDirectory {
             if !self.is_drop_in {
                 return Ok(());
             }
-            let member = quote(&self.path.join(MEMBER));
-            let nested = quote(&nested_store(&self.path));
+            let member = quote(self.path.join(MEMBER));
+            let nested = quote(nested_store(&self.path));
             // The shell command in this warning also creates `member/wal`, which shows that there
             // has been a store. A copy of `member` taken before the next start has no data yet, and
             // `wal` keeps a member from bootstrapping an empty store from that copy.
@@ -131,10 +131,10 @@ fn warn_about_renamed_link(data_dir: &Path) {
 fn move_aside_command(member: &Path, name: &str) -> String {
     if member_directory::is_pinned(member) {
         let contents = Vec::from_iter(member_directory::contents(member).iter().map(quote)).join(" ");
-        let target = quote(&unused_path(member, name));
+        let target = quote(unused_path(member, name));
         return format!("mkdir {target} && mv {contents} {target}");
     }
-    format!("mv {} {}", quote(member), quote(&unused_path(member.parent().unwrap_or(member), name)))
+    format!("mv {} {}", quote(member), quote(unused_path(member.parent().unwrap_or(member), name)))
 }
 
 fn choose_layout(data_dir: &Path, is_drop_in: bool) -> Result<DirectoryLayout, Error> {
@@ -184,10 +184,10 @@ fn two_stores_error(data_dir: &Path) -> Error {
         Ok(files) => files,
         Err(error) => return error.into(),
     };
-    let member = quote(&data_dir.join(MEMBER));
+    let member = quote(data_dir.join(MEMBER));
     let dir = quote(data_dir);
     let move_aside = move_aside_command(&data_dir.join(MEMBER), OLD);
-    let old = quote(&unused_path(data_dir, OLD_FLAT_STORE));
+    let old = quote(unused_path(data_dir, OLD_FLAT_STORE));
     Error::Usage(format!(
         "{member} has data, but there is another store directly in {dir}. Nothing was changed.\n\
          To use the store in {dir}, run this and start again:\n  \
