@@ -53,8 +53,8 @@ pub enum Error {
     /// A secret, a certificate or a key cannot be used.
     #[error("{0}")]
     Tls(#[from] raftkv_tls::Error),
-    /// Reading or writing the file `secured` failed. It records which TLS protections the member
-    /// has had.
+    /// Reading or writing a file failed that records the member's TLS protections, or the mount
+    /// point of its backups.
     #[error("{0}{hint}", hint = disk_hint(.0))]
     Secured(DiskError),
     /// The log has stopped by itself.

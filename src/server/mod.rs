@@ -4,6 +4,7 @@
 //! on which both run. This module changes no process-wide state: that is the job of `daemon`.
 
 mod advertise;
+mod backup_mount;
 mod certificates;
 mod directory_advice;
 mod earlier_backups;

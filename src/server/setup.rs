@@ -13,6 +13,7 @@ use raftkv_config::{Config, Shares};
 use raftkv_front_end::http::origin::OriginPolicy;
 use raftkv_front_end::metrics::Metrics;
 use raftkv_front_end::{Api, Availability, Limits, http, monitor};
+use raftkv_log::internal::ApplicationFiles;
 use raftkv_log::{Handle, Options, Prepared, internal};
 use raftkv_memory_budget::Budget;
 use raftkv_net::{Port, PortLimits, Tls};
@@ -31,7 +32,7 @@ use super::listen::{Clients, Ports, StartingPorts};
 use super::memory::Meter;
 use super::parts::StopBackups;
 use super::protections::{self, PendingAuth, Protections};
-use super::{RunningMember, earlier_backups, memory, resources, temporary};
+use super::{RunningMember, backup_mount, earlier_backups, memory, resources, temporary};
 use crate::logging;
 
 const READING: &str = "reading the data directory";
@@ -53,6 +54,8 @@ pub struct Setup {
     /// The directory of the log and the snapshots, which [`Setup::open`] finds. With `raftkv etcd`,
     /// it is below the data directory, and may be on another disk.
     store_dir: OnceLock<PathBuf>,
+    /// Writes the server's own files in that directory.
+    files: OnceLock<ApplicationFiles>,
     /// What [`Setup::open`] has left for [`Setup::start_store`] to do.
     pending_auth: Mutex<Option<PendingAuth>>,
 }
@@ -83,6 +86,7 @@ impl Setup {
             tls,
             raft_runtime,
             store_dir,
+            files: OnceLock::new(),
             pending_auth: Mutex::default(),
         })
     }
@@ -111,6 +115,7 @@ impl Setup {
         let opening = self.raft_runtime.spawn(opening);
         let mut log =
             ports.try_during("opening the WAL or waiting for the cluster", blocking::finished(opening)).await?;
+        self.files.get_or_init(|| log.files());
         *self.pending_auth.lock() = ports.try_during(WRITING, protections.record(&mut log)).await?;
         ports.try_during(WRITING, blocking::run(move || directory.record_store())).await?;
         let ports = ports.finish(log.own_urls()).await?;
@@ -199,6 +204,8 @@ impl Setup {
         };
         let mut options = self.log_options();
         options.data_dir = self.store_dir.get().expect("the log is open").clone();
+        let files = self.files.get().expect("the log is open").clone();
+        backup_mount::track(&schedule, &options.data_dir, files).map_err(Error::Secured)?;
         let stop = schedule.start(store.backup_source(), options.disk_usage(), self.backup_metrics.clone());
         Ok(stop.map_err(Error::Runtime)?.boxed())
     }

@@ -70,6 +70,7 @@ pub use self::reading::{fetch, first_start, inspect, restore, timelines};
 pub use self::storage::bucket::Bucket;
 pub use self::storage::location::{Location, S3Url};
 pub use self::storage::partial_file::PartialFile;
+pub use self::storage::presence::{MOUNT_FILE, MountPoint};
 pub use self::storage::retry::Retries;
 pub use self::storage::target::Target;
 pub use self::writing::deletion::{Deleted, delete_timeline};

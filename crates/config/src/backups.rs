@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
-use raftkv_backup::{BackupPolicy, Location, Recipients, Schedule, VerifyInterval};
+use raftkv_backup::{BackupPolicy, Location, MountPoint, Recipients, Schedule, VerifyInterval};
 use raftkv_store::settings::MemberSettings;
 
 use crate::kind::Declare;
@@ -77,7 +77,13 @@ impl BackupFlags {
             Some(Duration::ZERO) => VerifyInterval::Never,
             Some(interval) => VerifyInterval::Every(interval),
         };
-        Ok(Some(Schedule { location, interval: self.backup_interval, recipients, verify_interval }))
+        Ok(Some(Schedule {
+            location,
+            interval: self.backup_interval,
+            recipients,
+            verify_interval,
+            mount_point: MountPoint::default(),
+        }))
     }
 
     /// Returns this member's values for the flags that all voters share.

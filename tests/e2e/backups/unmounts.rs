@@ -30,3 +30,30 @@ fn new_leader_writes_nothing_below_a_mount_point() {
     wait_status(node, "error", |error| error.to_string().contains("is no longer mounted"));
     assert_eq!(all_files(&share).len(), 0);
 }
+
+/// The machine reboots, and cannot mount the share.
+#[test]
+fn restart_without_the_share_writes_nothing() {
+    let Some(unshare) = require_mount_namespace() else { return };
+    let mut cluster = Cluster::new(1);
+    let share = cluster.root.path().join("share");
+    let node = &mut cluster.nodes[0];
+    node.mount_tmpfs(unshare, &share, "200m");
+    node.set_flags(&["--backup-to", text(&share.join("backups"))]);
+    node.start();
+    let record = node.dir.join("backup-mount");
+    wait_for("the record of the mount", || record.exists().then_some(()));
+    node.stop();
+
+    node.launcher.clear();
+    node.start();
+    node.put_with_retries("k", "v");
+    wait_status(node, "error", |error| error.to_string().contains("is no longer mounted"));
+    assert_eq!(all_files(&share).len(), 0);
+
+    // The operator has given up the share on purpose.
+    node.stop();
+    fs::remove_file(record).unwrap();
+    node.start();
+    wait_for("a local backup", || (!all_files(&share).is_empty()).then_some(()));
+}

@@ -123,6 +123,7 @@ impl Schedules {
 impl Running {
     fn start(world: &mut World, id: u64) -> Self {
         let schedule = Schedule {
+            mount_point: Default::default(),
             location: MemoryTarget::location(),
             interval: Duration::from_millis(INTERVAL_MILLIS),
             recipients: Recipients::default(),

@@ -22,7 +22,7 @@ use tokio::time::{Instant, timeout};
 
 use super::content::{FileContent, FileSizes};
 use super::partial_file::{PartialFile, RANDOM_PREFIX};
-use super::presence::{LastSeen, Presence};
+use super::presence::{LastSeen, MountPoint, Presence};
 use super::room::Room;
 use crate::files::name::is_hour_directory;
 use crate::{BackupParts, Checksum, Error, FileName, PARTIAL, read_chunks};
@@ -57,6 +57,11 @@ pub struct BackupDirectory {
 impl BackupDirectory {
     pub fn new(path: PathBuf) -> Self {
         BackupDirectory { path, last_seen: Arc::default(), turn: Arc::default() }
+    }
+
+    /// Continues from the mount point that an earlier process has seen, and publishes its changes.
+    pub fn track_mount(&self, mount_point: MountPoint) {
+        self.last_seen.lock().mount_point = mount_point;
     }
 
     pub fn url(&self, name: &str) -> String {

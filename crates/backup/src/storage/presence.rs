@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::room::existing_ancestor;
@@ -37,25 +38,35 @@ impl Presence {
     }
 }
 
-/// What this process has seen at the path of the directory.
+/// The file in a member's data directory that keeps its [`MountPoint`] across restarts.
+pub const MOUNT_FILE: &str = "backup-mount";
+
+/// The root of the file system on which the directory was last seen. It is empty at first.
+pub type MountPoint = watch::Sender<PathBuf>;
+
+/// What this member has seen at the path of the directory.
 #[derive(Default)]
 pub struct LastSeen {
     existed_at: Option<Instant>,
-    mount_point: PathBuf,
+    pub mount_point: MountPoint,
 }
 
 impl LastSeen {
     /// Fails if the directory's file system was unmounted, or if the directory has just
     /// disappeared.
     pub fn update(&mut self, Presence { exists, mount_point }: Presence) -> io::Result<()> {
-        // An unmount uncovers a file system that is mounted further up.
-        if self.mount_point != mount_point && self.mount_point.starts_with(&mount_point) {
-            return Err(io::Error::other(format!(
-                "{} is no longer mounted; mount it again, or restart this member if that is intended",
-                self.mount_point.display()
-            )));
+        let known = self.mount_point.borrow().clone();
+        if known != mount_point {
+            // An unmount uncovers a file system that is mounted further up.
+            if known.starts_with(&mount_point) {
+                return Err(io::Error::other(format!(
+                    "{} is no longer mounted; mount it again. If that is intended, delete the file `{MOUNT_FILE}` in \
+                     this member's data directory, and restart the member",
+                    known.display()
+                )));
+            }
+            self.mount_point.send_replace(mount_point);
         }
-        self.mount_point = mount_point;
         if exists {
             self.existed_at = Some(Instant::now());
         } else if self.existed_at.is_some_and(|time| time.elapsed() < ABSENCE_MAX) {

@@ -40,6 +40,7 @@ impl Term {
     /// Elects a leader at a minute. The last write was at minute 30.
     fn new(record: StatusRecord, minute: u64) -> Self {
         let schedule = Schedule {
+            mount_point: Default::default(),
             location: Location::Path("/backups".into()),
             interval: Duration::from_millis(10 * MINUTE),
             recipients: Recipients::default(),

@@ -49,7 +49,8 @@ use crate::listing::scan::start_of_hour;
 use crate::listing::timeline::WriterTokens;
 use crate::storage::room::DiskAmount;
 use crate::{
-    BackupParts, BackupPolicy, ClusterTimeline, Error, FileName, Location, Metrics, Recipients, Retries, Target,
+    BackupParts, BackupPolicy, ClusterTimeline, Error, FileName, Location, Metrics, MountPoint, Recipients, Retries,
+    Target,
 };
 
 /// How often the schedule looks at the store. The journal changes with every write, so
@@ -75,6 +76,8 @@ pub struct Schedule {
     pub interval: Duration,
     pub recipients: Recipients,
     pub verify_interval: VerifyInterval,
+    /// Where a target directory was last mounted. The caller may keep it across restarts.
+    pub mount_point: MountPoint,
 }
 
 /// How often the leader reads all retained files again.
@@ -236,7 +239,14 @@ struct Scheduler {
 
 impl Scheduler {
     async fn target(&self) -> Result<&Target, Error> {
-        self.target.get_or_try_init(|| Target::open(&self.schedule.location, Retries::Brief)).await
+        let open = || async {
+            let target = Target::open(&self.schedule.location, Retries::Brief).await?;
+            if let Target::Directory(directory) = &target {
+                directory.track_mount(self.schedule.mount_point.clone());
+            }
+            Ok(target)
+        };
+        self.target.get_or_try_init(open).await
     }
 
     /// Returns the hour at which a listing must start to include the last backup, the newest
