@@ -55,10 +55,10 @@ const AUTH_READS: [&str; 5] = ["/v1/auth", "/v1/users", "/v1/users/root", "/v1/r
 const LOCK_REQUESTS: [(&str, &str); 3] =
     [("POST", "/v1/locks/l?lease=7"), ("GET", "/v1/locks/l"), ("DELETE", "/v1/locks/l?lease=7")];
 
-/// They change no data, and take no conditions.
-const MAINTENANCE: [(&str, &str); 2] = [("POST", "/v1/verify"), ("POST", "/v1/erase")];
+/// They take no conditions.
+const MAINTENANCE: [(&str, &str); 3] = [("POST", "/v1/verify"), ("POST", "/v1/erase"), ("POST", "/v1/undo?revision=2")];
 
-const READS: [&str; 18] = [
+const READS: [&str; 20] = [
     "/k",
     "/status",
     "/metrics",
@@ -77,6 +77,8 @@ const READS: [&str; 18] = [
     "/v1/history",
     "/v1/backup",
     "/v1/openapi.json",
+    "/v1/locks",
+    "/v1/auth/whoami",
 ];
 
 fn with_headers(method: &str, target: &str, headers: &str, body: &str) -> String {
@@ -186,8 +188,9 @@ async fn condition_is_honored_or_rejected() {
 #[tokio::test]
 async fn condition_on_maintenance_is_rejected() {
     let server = Server::start().await;
+    prepare(&server).await;
     for (method, target) in MAINTENANCE {
-        assert_eq!(server.ask(with_headers(method, target, "if-match: *\r\n", "")).await.status, 400);
+        assert_eq!(server.ask(with_headers(method, target, "if-match: *\r\n", "")).await.status, 400, "{target}");
     }
 }
 
