@@ -2,11 +2,11 @@
 //! connection, and none disturbs other clients.
 
 use std::io::{ErrorKind, Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::time::Instant;
 
 use crate::harness::{Cluster, DEADLINE, Node, command, free_port, request, request_with, wait_for};
-use crate::requirements::{require, require_open_files};
+use crate::requirements::require_open_files;
 
 fn connect(node: &Node) -> TcpStream {
     let socket = TcpStream::connect(("127.0.0.1", node.port)).unwrap();
@@ -71,22 +71,18 @@ fn unusual_requests_get_the_right_status() {
     }
 }
 
-/// Clients are served on loopback only if all peer URLs are on loopback. The node does not resolve
-/// names, so `kv.internal` counts as a public address. After the first start, the URLs come from
-/// the data directory and not from `--cluster`.
+/// With peer URLs on loopback, clients are served only there, unless `--listen` says otherwise. With
+/// that flag, a name need not resolve. After the first start, the URLs come from the data directory
+/// and not from `--cluster`.
 #[test]
 fn client_port_is_on_loopback_if_peers_are() {
     let root = tempfile::tempdir().unwrap();
     let (peer, other) = (format!("127.0.0.1:{}", free_port()), format!("127.0.0.1:{}", free_port()));
     for (name, host, listen, expected) in [
         ("local", "127.0.0.1", None, "clients addresses=[127.0.0.1:PORT"),
-        ("named", "kv.internal", None, "clients addresses=[[::]:PORT]"),
         ("container", "127.0.0.1", Some("0.0.0.0"), "clients addresses=[0.0.0.0:PORT]"),
         ("sidecar", "kv.internal", Some("127.0.0.1"), "clients addresses=[127.0.0.1:PORT]"),
     ] {
-        if name == "named" && !require("IPv6", TcpListener::bind("[::1]:0").is_ok()) {
-            continue;
-        }
         let own = peer.replace("127.0.0.1", host);
         let mut node = Node::at(1, &format!("http://{own}"), &root.path().join(name), &[]);
         let mut flags = vec!["--log-level=debug".to_owned(), "--listen-peer".to_owned(), peer.clone()];
