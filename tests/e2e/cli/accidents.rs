@@ -208,7 +208,9 @@ fn signal_ends_each_command() {
                 // The benchmark catches the signal to delete its keys, and then fails.
                 let has_cleaned_up = status.code() == Some(1)
                     && io::read_to_string(stderr).unwrap().contains("benchmark was interrupted");
-                assert!(status.signal().is_some() || has_cleaned_up, "{line}: {status}");
+                // A backup catches it to remove its partial file, and reports it as a shell would.
+                let has_reported = line == "backup saved" && status.code() == Some(128 + Signal::TERM.as_raw());
+                assert!(status.signal().is_some() || has_cleaned_up || has_reported, "{line}: {status}");
             }
             // These never wait, so they may finish before the signal arrives.
             Nothing => assert_ne!(terminate(line, spawn(&mut command)).code(), Some(101), "{line} panics"),
