@@ -35,9 +35,10 @@ fn every_http_route_has_an_access_rule() {
         "GET /v1/auth",
         "POST /v1/auth/tokens",
     ];
-    const ANY_USER: [&str; 9] = [
+    const ANY_USER: [&str; 10] = [
         "DELETE /v1/auth/tokens",
         "GET /status",
+        "GET /v1/auth/whoami",
         "GET /v1/discovery",
         "GET /v1/members",
         "GET /v1/members/1",
@@ -64,6 +65,7 @@ fn every_http_route_has_an_access_rule() {
             "POST /v1/kv/1" => ("?add=1", ""),
             "POST /v1/leases" => ("?ttl=1s", ""),
             "POST /v1/compact" => ("?revision=1", ""),
+            "POST /v1/undo" => ("?revision=2", ""),
             "POST /v1/txn" => ("", r#"{"then":[{"get":{"key":"1"}}]}"#),
             "POST /1" | "POST /v1/members" | "PUT /v1/members/1" => ("", "http://127.0.0.1:1"),
             "PUT /v1/auth" => ("", r#"{"enabled":false}"#),

@@ -292,8 +292,8 @@ fn contradictory_flags_are_usage_errors() {
         ("--tls-client-ca a", "add --tls-cert and --tls-key, or --secret-file"),
         ("--tls-name a", "add --secret-file"),
         ("--tls-name a/b", "\"a/b\" is not a host name"),
-        ("--secret-file missing", "cannot read missing"),
-        ("--secret-file weak", "line 1 of weak is not a secret of 64 hex digits"),
+        ("--secret-file missing", "/missing: No such file"),
+        ("--secret-file weak", "/weak is not a secret of 64 hex digits"),
         ("--tls-cert weak --tls-key weak", "weak has no certificate"),
     ] {
         let output = raftkv(&Vec::from_iter(flags.split(' '))).current_dir(&dir).output().unwrap();
