@@ -25,11 +25,11 @@ impl EtcdServices {
 
     async fn members(&self, consistency: Consistency) -> Result<(Option<ResponseHeader>, Vec<Member>), Status> {
         let listed = self.kv().members(consistency).await.map_err(error::of)?.value;
-        let member = |store::ListedMember { status, .. }| Member {
+        let member = |store::ListedMember { status, peer_urls, .. }| Member {
             id: status.id.0,
             name: status.profile.name,
             // The code generator spells etcd's `peerURLs` this way.
-            peer_ur_ls: status.urls.iter().map(ToString::to_string).collect(),
+            peer_ur_ls: peer_urls,
             client_ur_ls: status.profile.client_urls.iter().map(|url| url.for_client(self.client.is_tls)).collect(),
             is_learner: !status.votes,
         };

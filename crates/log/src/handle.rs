@@ -458,6 +458,11 @@ impl<S: StateMachine> Handle<S> {
         &self.own_urls
     }
 
+    /// Returns a peer URL with the scheme that the members use: `https://` if they have TLS.
+    pub fn full_url(&self, url: &PeerUrl) -> String {
+        url.with_https(self.tls.secures(Port::Peer)).to_string()
+    }
+
     /// Returns this member's discovery report. A service that serves it as JSON at
     /// `GET /v1/discovery` lets new members join through its client URL.
     ///

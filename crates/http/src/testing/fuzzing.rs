@@ -54,7 +54,7 @@ pub fn addresses_body(bytes: &[u8]) {
         Err(rejection) => return one_line(&rejection),
     };
     assert!((1..=URLS_MAX).contains(&urls.len()), "one member has {} URLs", urls.len());
-    let text = urls.iter().map(PeerUrl::to_string).collect::<Vec<_>>().join("+");
+    let text = urls.iter().map(PeerUrl::canonical).collect::<Vec<_>>().join("+");
     assert_eq!(addresses(text.as_bytes()).ok(), Some(urls));
 }
 

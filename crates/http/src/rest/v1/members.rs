@@ -142,7 +142,7 @@ async fn members(request: &mut ApiRequest<'_>) -> Result<Revisioned<Vec<ListedMe
     request.kv.members(consistency).await.map_err(ApiError::read)
 }
 
-fn describe(ListedMember { status, leads, lag }: &ListedMember, uses_tls: bool) -> json::Member {
+fn describe(ListedMember { status, peer_urls, leads, lag }: &ListedMember, uses_tls: bool) -> json::Member {
     let Profile { name, client_urls, .. } = &status.profile;
     let up = match lag {
         Some(lag) => Some(lag.is_reachable()),
@@ -152,7 +152,7 @@ fn describe(ListedMember { status, leads, lag }: &ListedMember, uses_tls: bool) 
     json::Member {
         id: status.id,
         name: name.clone(),
-        urls: status.urls.iter().map(ToString::to_string).collect(),
+        urls: peer_urls.clone(),
         client_urls: client_urls.iter().map(|url| url.for_client(uses_tls)).collect(),
         secrets: status.secrets.clone(),
         votes: status.votes,

@@ -29,6 +29,8 @@ pub(crate) struct PeerReports {
 pub struct ListedMember {
     /// The member as this node sees it.
     pub status: MemberStatus,
+    /// The URLs of its peer port, with `https://` if the members use TLS.
+    pub peer_urls: Vec<String>,
     /// Whether this is the leader.
     pub leads: bool,
     /// How far the member is behind the leader. `None` if no leader responds, and in a stale list.
@@ -53,6 +55,7 @@ impl<'a> Session<'a> {
         };
         let status = log.status().await.map_err(|rejection| self.reject(Error::NotApplied(rejection)))?;
         let members = status.members.into_iter().map(|member| ListedMember {
+            peer_urls: member.urls.iter().map(|url| log.full_url(url)).collect(),
             leads: status.leader == Some(member.id),
             lag: lags.as_ref().and_then(|lags| lags.get(&member.id).copied()),
             status: member,
