@@ -12,6 +12,20 @@ fn number(cell: &str) -> Option<f64> {
     cell.split_whitespace().next()?.replace(',', "").parse().ok()
 }
 
+/// Returns the range of a cell like `8.6 ms (7.5–150)`. A single figure is its own range.
+fn range(cell: &str) -> Option<(f64, f64)> {
+    let Some((_, ends)) = cell.split_once(" (") else {
+        return number(cell).map(|figure| (figure, figure));
+    };
+    let (low, high) = ends.trim_end_matches(')').split_once('–')?;
+    number(low).zip(number(high))
+}
+
+/// Returns whether the ranges of two cells have a value in common.
+fn overlap(our_cell: &str, their_cell: &str) -> bool {
+    range(our_cell).zip(range(their_cell)).is_some_and(|(ours, theirs)| ours.0 <= theirs.1 && theirs.0 <= ours.1)
+}
+
 /// Returns whether a cell like `0.333` is the quotient of two figures.
 fn is_quotient(cell: &str, ours: f64, theirs: f64) -> bool {
     number(cell).is_some_and(|quotient| (ours / theirs - quotient).abs() <= QUOTIENT_TOLERANCE * quotient)
@@ -46,8 +60,11 @@ fn is_right(head: &[&str], row: &[&str], title: &str, cell: &str) -> bool {
     if title.contains('÷') {
         return is_quotient(cell, ours, theirs);
     }
+    if cell == "same" && overlap(our_cell, their_cell) {
+        return true;
+    }
     // A time has a unit, and a rate has none.
-    let is_rate = !our_cell.contains(' ');
+    let is_rate = our_cell.split(' ').nth(1).is_none_or(|word| word.starts_with('('));
     is_factor(cell, ours, theirs, is_rate)
 }
 
@@ -78,6 +95,8 @@ fn wrong_factors_and_directions_are_found() {
         ("a vs. b", "1.19 ms | 16.9 ms", "14× faster", "same"),
         ("a vs. b", "153 MB | 126 MB", "1.2× more", "1.2× less"),
         ("a vs. b", "69.8 ms | 69.9 ms", "same", "1.1× faster"),
+        ("a vs. b", "0.3 s (0.2–0.4) | 0.2 s (0.1–0.3)", "same", "1.5× faster"),
+        ("a vs. b", "300 (290–310) | 200 (190–210)", "1.5× faster", "same"),
     ] {
         let wrong_row = format!("| x | {figures} | {wrong} |");
         let table = format!("| | a | b | {title} |\n| x | {figures} | {right} |\n{wrong_row}");
