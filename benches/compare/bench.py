@@ -29,8 +29,6 @@ class Bench:
         self.systems = [system for system in (Raftkv, Previous, Etcd) if programs.get(system.program)]
         self.grpc_systems = [system for system in (RaftkvGrpc, PreviousGrpc, Etcd) if programs.get(system.program)]
         self.running = []
-        # The load average of the machine before the first measurement.
-        self.load_before = 0.0
 
     def create(self, system, *args):
         """Returns a cluster that is not started yet. `stop` ends it."""

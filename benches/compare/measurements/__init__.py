@@ -1,4 +1,4 @@
-"""Lists the measurements of `scripts/bench`, grouped by the summary that needs them.
+"""Lists the measurements of `scripts/bench`.
 
 A measurement is a function that takes a `Bench`, and alternates between the systems (A B A B …). It
 returns its markdown, and its numbers as {system: {key: [value]}}. The caller stops the remaining
@@ -18,7 +18,8 @@ from . import (
     slow_faults,
 )
 
-SPEED = {
+# The numbers of these are stored in docs/performance/, and `summary.TABLES` selects rows from them.
+PUBLISHED = {
     "writes": reads_and_writes.writes,
     "latency": reads_and_writes.latency,
     "reads": reads_and_writes.reads,
@@ -35,18 +36,12 @@ SPEED = {
     "memory": large_store.memory,
     "failover": availability.failover,
     "start": availability.start,
-}
-MAINTENANCE = {
     "space": disk.space,
     "rejoin": availability.rejoin,
     "wear": disk.wear,
     "renewals": disk.renewals,
-}
-OVERHEAD = {
     "floors": overhead.floors,
     "peak-memory": large_store.peak_memory,
-}
-PUBLISHED = SPEED | OVERHEAD | MAINTENANCE | {
     "slow-faults": slow_faults.under_slow_faults,
     "catch-up": catch_up.catch_up_after_outages,
 }
