@@ -86,7 +86,7 @@ class Row(NamedTuple):
 
 
 def redis_row(mix, sync_millis):
-    title = f"{redis.title(mix)} per second" + (f", {sync_millis} ms more per fsync" if sync_millis else "")
+    title = f"Pipelined {redis.title(mix)} per second" + (f", {sync_millis} ms more per fsync" if sync_millis else "")
     return Row(title, "redis", f"{sync_millis}-{mix}", RATE, is_in_readme=(mix, sync_millis) == ("SET", 0), other="Redis")
 
 
