@@ -1,6 +1,6 @@
 //! Counts how often each row of the startup decision and each reason to stop is reached.
 //!
-//! The names come from the tables in `docs/design/log/startup.md`, so a new row fails the tests
+//! The names come from the tables in `docs/design/startup.md`, so a new row fails the tests
 //! until a fault leads to it.
 
 use raftkv_base::rare_paths::count_reached;
@@ -18,7 +18,7 @@ pub fn integrity_rows() -> Counts {
 
 /// Returns a count of 0 for each other bold table cell.
 pub fn table_rows() -> Counts {
-    let rows = include_str!("../../../docs/design/log/startup.md").lines().filter(|line| line.starts_with('|'));
+    let rows = include_str!("../../../docs/design/startup.md").lines().filter(|line| line.starts_with('|'));
     let cells = rows.flat_map(|row| row.split('|'));
     let names = cells.filter_map(|cell| cell.trim().strip_prefix("**")?.strip_suffix("**"));
     names.filter(|name| !INTEGRITY_ROWS.contains(name)).map(|name| (name, 0)).collect()
