@@ -73,7 +73,7 @@ impl Flags {
         let count = self.cluster.len();
         ensure!((1..=count as u64).contains(&self.id), "--id must be a position in --cluster, from 1 to {count}");
         ensure!(BTreeSet::from_iter(&self.cluster).len() == count, "--cluster must list each URL only once");
-        ensure!(!self.cluster.iter().any(PeerUrl::is_https), "--cluster must list http:// URLs");
+        ensure!(!self.cluster.iter().any(PeerUrl::asks_for_tls), "--cluster must list http:// URLs");
         Ok(())
     }
 }
@@ -114,7 +114,7 @@ async fn main() -> Result<()> {
     let mut outboxes = BTreeMap::new();
     for (peer, url) in (1..).zip(&cluster).filter(|(peer, _)| *peer != id) {
         let (outbox, queued) = mpsc::channel(QUEUE_MAX);
-        tokio::spawn(send_to_peer(format!("{url}{}", peer_path(peer, &cluster)), queued));
+        tokio::spawn(send_to_peer(format!("http://{url}{}", peer_path(peer, &cluster)), queued));
         outboxes.insert(peer, outbox);
     }
 

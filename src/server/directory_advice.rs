@@ -5,11 +5,11 @@
 
 use std::path::{Path, PathBuf};
 
-use raftkv_backup::etcd_directory::MEMBER;
 use raftkv_backup::inspect::advice_without_quorum;
-use raftkv_backup::member_directory::{find_store, nested_store};
 use raftkv_base::message::quote;
 use raftkv_config::{Config, DEFAULT_DIR, Join};
+use raftkv_data_dir::etcd_directory::MEMBER;
+use raftkv_data_dir::member_directory::{find_store, nested_store};
 use raftkv_log::{Mark, Marked, NodeStopped, Remedy, StartError, WalError};
 use tracing::warn;
 

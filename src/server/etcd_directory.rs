@@ -7,13 +7,13 @@
 //!
 //! etcd keeps its data in the subdirectory `member`, which its runbooks copy, move and delete. So
 //! `raftkv etcd`, the *drop-in* replacement, uses a *nested* store in `member/raftkv`.
-//! `raftkv serve` creates a *flat* store directly in the data directory, as version 0.3 did.
+//! `raftkv serve` creates a *flat* store directly in the data directory.
 
 use std::path::{Path, PathBuf};
 
-use raftkv_backup::etcd_directory::{self, MEMBER, OLD, RENAMED, unused_path};
-use raftkv_backup::member_directory::{self, OLD_FLAT_STORE, has_flat_store, nested_store};
 use raftkv_base::message::quote;
+use raftkv_data_dir::etcd_directory::{self, MEMBER, OLD, RENAMED, unused_path};
+use raftkv_data_dir::member_directory::{self, OLD_FLAT_STORE, has_flat_store, nested_store};
 use raftkv_log::offline::{self, IDENTITY};
 use raftkv_log::{StartError, WalError};
 use tracing::{info, warn};

@@ -12,9 +12,9 @@ use std::path::Path;
 use std::time::Duration;
 use std::{fs, io};
 
-use raftkv_backup::member_directory::SECURED;
 use raftkv_base::blocking;
 use raftkv_config::Config;
+use raftkv_data_dir::member_directory::SECURED;
 use raftkv_log::internal::ApplicationFiles;
 use raftkv_log::{DiskError, PeerUrl, Prepared};
 use raftkv_net::{Port, Tls};

@@ -251,7 +251,7 @@ impl Setup {
         options.settings.extend(self.config.backups.shared_settings());
         let accepts_plaintext = [Port::Client, Port::Peer].into_iter().any(|port| self.tls.accepts_plaintext(port));
         options.settings.insert(settings::ACCEPTS_PLAINTEXT.to_owned(), Setting::new(accepts_plaintext.into()));
-        options.find_copies = backup::member_directory::find_copies;
+        options.find_copies = raftkv_data_dir::member_directory::find_copies;
         options
     }
 

@@ -12,8 +12,8 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use raftkv_diagnosis::{ClusterProblem, ProblemKind, Verdict};
 use raftkv_log::status::RaftRole;
-use raftkv_store::verdict::{ClusterProblem, ProblemKind, Verdict};
 
 use crate::cluster::{Cluster, TIMEOUT};
 use crate::network::{Link, LinkFault, LinkFaults};

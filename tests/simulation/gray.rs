@@ -15,7 +15,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use raftkv_base::rare_paths::set_threshold_seed;
 use raftkv_cluster::MemberId;
-use raftkv_store::verdict::Verdict;
+use raftkv_diagnosis::Verdict;
 use tokio::time::sleep;
 
 use crate::checkers::recovery::check_recovery;

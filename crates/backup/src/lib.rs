@@ -59,7 +59,7 @@ pub use self::files::file::{Damage, ListedFile};
 pub use self::files::name::{FileKind, FileName, is_hour_directory};
 pub use self::files::timeline_id::TimelineId;
 pub use self::formats::encryption::{Identities, Recipients};
-pub use self::formats::{etcd_directory, etcd_snapshot, member_directory};
+pub use self::formats::etcd_snapshot;
 pub use self::listing::Listing;
 pub use self::listing::coverage::{Coverage, DamagedFiles, Gap, Span};
 pub use self::listing::restore_point::RestorePoint;

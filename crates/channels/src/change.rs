@@ -7,7 +7,7 @@ use std::fmt;
 
 use raftkv_cluster::settings::TooSmall;
 use raftkv_cluster::status::MemberHealth;
-use raftkv_cluster::{Member, MemberId, PeerUrl, set_https};
+use raftkv_cluster::{Member, MemberId, PeerUrl};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
@@ -75,18 +75,6 @@ impl ClusterChange {
         }
     }
 
-    /// Returns an equal change whose URLs are displayed with `https://` or with `http://`.
-    pub fn with_https(&self, is_https: bool) -> Self {
-        let mut change = self.clone();
-        if let ClusterChange::Add(Member { urls, .. })
-        | ClusterChange::Move(Member { urls, .. })
-        | ClusterChange::Join(JoinRequest { urls, .. }) = &mut change
-        {
-            set_https(urls, is_https);
-        }
-        change
-    }
-
     /// Returns the ID of the member that this change removes.
     pub fn removed(&self) -> Option<MemberId> {
         match self {
@@ -110,18 +98,6 @@ impl fmt::Display for ClusterChange {
             ClusterChange::Promote(id) => write!(f, "promote member {id} to voter"),
             ClusterChange::Lead(id) => write!(f, "make member {id} the leader"),
         }
-    }
-}
-
-impl ChangeFailure {
-    /// Returns an equal failure whose URLs are displayed with `https://` or with `http://`.
-    pub fn with_https(mut self, is_https: bool) -> Self {
-        match &mut self {
-            ChangeFailure::Conflict(Conflict::AddressInUse { url, .. }) => set_https([url], is_https),
-            ChangeFailure::Conflict(Conflict::NoQuorum { change, .. }) => **change = change.with_https(is_https),
-            _ => {}
-        }
-        self
     }
 }
 

@@ -8,13 +8,12 @@
 //! into the [`commit_channel`], and the service applies them in log order. Commands are bytes and
 //! the service's output `A` is opaque, so the node can replicate any service.
 //!
-//! Shared state: the [`clock`], the [`state_checks`] and the [`usage`]. The service turns the
-//! node's symptoms into advice through the [`advisor`], and the leader's service answers
-//! [`leader_requests`].
+//! Everything else that the two sides share is in the [`cells`].
 
 #![warn(clippy::disallowed_types)]
 
 pub mod advisor;
+pub mod cells;
 mod change;
 pub mod clock;
 pub mod leader_requests;

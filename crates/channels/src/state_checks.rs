@@ -1,8 +1,7 @@
-//! What the applier, the node and the handles share about the health of the local state.
+//! What the service's side tells the node about the health of the local state and files.
 //!
 //! The applier records a hash of the state after each entry. The node, which runs raft, compares
-//! these hashes with those of its peers. If this member has diverged, the node sets a flag, and the
-//! clients' handles reject reads.
+//! these hashes with those of its peers.
 
 use std::collections::VecDeque;
 use std::io;
@@ -12,7 +11,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use raftkv_base::Preemptible;
 
 use crate::WriteSnapshot;
 
@@ -23,8 +21,7 @@ const HASHES_MAX: usize = 16_384;
 /// The time between two [pulses](StateChecks::pulses).
 pub const PULSE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The recent hashes of the state, whether clients may read the state, and the condition of the
-/// member's files.
+/// The recent hashes of the state, and the condition of the member's files.
 #[derive(Debug, Default)]
 pub struct StateChecks {
     recent: Mutex<RecentHashes>,
@@ -33,12 +30,6 @@ pub struct StateChecks {
     /// Set when writing a snapshot or a backup has found the state corrupt. The node must then
     /// verify the state.
     pub needs_verification: AtomicBool,
-    /// The member has just restarted, and no leader has compared its log yet. Clearing this flag
-    /// publishes the result in `has_diverged`. So clear the flag with `Release` ordering, and read
-    /// it with `Acquire`.
-    pub is_unconfirmed: Preemptible<AtomicBool>,
-    /// The state has diverged from the cluster's, so no client may read it.
-    pub has_diverged: Preemptible<AtomicBool>,
     /// The directories with files that the member has set aside.
     pub set_aside: Mutex<Vec<PathBuf>>,
     /// The path of an open directory that was moved or unmounted, and now holds no store.

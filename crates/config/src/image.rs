@@ -4,8 +4,8 @@ use std::ffi::OsStr;
 use std::fs;
 use std::path::Path;
 
-use raftkv_backup::member_directory::nested_store;
 use raftkv_base::message::quote;
+use raftkv_data_dir::member_directory::nested_store;
 use raftkv_log::offline::IDENTITY;
 
 use crate::Config;

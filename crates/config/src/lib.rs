@@ -424,7 +424,7 @@ impl Config {
 
     /// Returns the first flag that has an `https://` peer URL.
     fn flag_with_https(&self) -> Option<&'static str> {
-        let has_https = |urls: &[PeerUrl]| urls.iter().any(PeerUrl::is_https);
+        let has_https = |urls: &[PeerUrl]| urls.iter().any(PeerUrl::asks_for_tls);
         if self.cluster.iter().any(|member| has_https(&member.urls)) {
             Some("--cluster")
         } else if self.advertise_peer.as_deref().is_some_and(has_https) {

@@ -1,6 +1,6 @@
 //! Finds the settings that have no effect because of other settings.
 //!
-//! They get a warning instead of an error, because earlier versions have accepted them.
+//! They get a warning instead of an error, because the member works correctly without them.
 
 use std::ffi::OsStr;
 

@@ -129,7 +129,7 @@ pub fn own_urls(text: &str) -> Result<Vec<PeerUrl>, String> {
 pub fn client_urls(text: &str) -> Result<Vec<ClientUrl>, String> {
     let mut urls = Vec::new();
     for url in items(text) {
-        urls.push(ClientUrl::parse(&peer_url(url)?.to_string()).map_err(|error| error.to_string())?);
+        urls.push(peer_url(url)?.into());
     }
     if urls.len() > URLS_MAX { Err(format!("use at most {URLS_MAX} URLs")) } else { Ok(urls) }
 }

@@ -7,18 +7,15 @@
 use std::convert::Infallible;
 use std::io::{Read, Write};
 use std::iter::{self, Peekable};
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use parking_lot::Mutex;
 use raftkv_base::rare_paths::{Threshold, count_reached};
 use raftkv_base::{Preemptible, blocking};
 use raftkv_channels as channel;
-use raftkv_channels::advisor::Advisor;
-use raftkv_channels::clock::Clock;
-use raftkv_channels::leader_requests::LeaderChannel;
-use raftkv_channels::state_checks::{PULSE_INTERVAL, StateChecks};
-use raftkv_channels::usage::Usage;
+use raftkv_channels::cells::Cells;
+use raftkv_channels::state_checks::PULSE_INTERVAL;
 use raftkv_channels::{Applied, Commit, CommitReceiver, Payload, ReadReply, WriteReply, WriteSnapshot};
 use raftkv_cluster::ClusterId;
 use tokio::sync::{oneshot, watch};
@@ -43,12 +40,7 @@ pub struct SharedState<S> {
     cluster_id: OnceLock<ClusterId>,
     is_joining: AtomicBool,
     changes: watch::Receiver<()>,
-    pub(super) clock: Arc<Clock>,
-    pub(crate) checks: Arc<StateChecks>,
-    pub usage: Arc<Usage>,
-    pub(crate) advisor: Arc<Advisor>,
-    pub(crate) leader_channel: Arc<LeaderChannel>,
-    pub(crate) command_format: Arc<AtomicU32>,
+    pub(crate) cells: Cells,
 }
 
 impl<S> SharedState<S> {
@@ -100,7 +92,7 @@ impl<S> SharedState<S> {
         loop {
             sleep(PULSE_INTERVAL).await;
             drop(self.state());
-            self.checks.pulses.fetch_add(1, Ordering::Relaxed);
+            self.cells.to_node.checks.pulses.fetch_add(1, Ordering::Relaxed);
         }
     }
 
@@ -135,9 +127,9 @@ pub struct Applier<S> {
 impl<S: StateMachine> Applier<S> {
     pub fn new(state: S) -> Self {
         let (changed, changes) = watch::channel(());
-        let clock = Arc::<Clock>::default();
+        let cells = Cells::default();
         // The term of the last entry is unknown here. 0 counts as that of a former leader.
-        clock.on_applied(0, state.last_entry_time());
+        cells.clock.on_applied(0, state.last_entry_time());
         let state = Preemptible::new(RwLock::new(state));
         let is_joining = AtomicBool::new(false);
         let cluster_id = OnceLock::new();
@@ -147,12 +139,7 @@ impl<S: StateMachine> Applier<S> {
             cluster_id,
             is_joining,
             changes,
-            clock,
-            checks: Arc::default(),
-            usage: Arc::default(),
-            advisor: Arc::default(),
-            leader_channel: Arc::default(),
-            command_format: Arc::default(),
+            cells,
         });
         Applier { view, seen: Mutex::default(), changed: Preemptible::new(changed) }
     }
@@ -227,7 +214,7 @@ impl<S: StateMachine> Applier<S> {
         let mut state: S = restore_state(index, data).map_err(failed)?;
         *self.seen.lock() = seen;
         state.on_replace(&self.view.state());
-        self.view.clock.on_applied(0, state.last_entry_time());
+        self.view.cells.clock.on_applied(0, state.last_entry_time());
         self.record(index, &state);
         // The old state is freed after the lock is released. That takes long for a million keys.
         let old = self.view.replace(state);
@@ -330,11 +317,11 @@ impl<S: StateMachine> Applier<S> {
                         responses.push(PendingResponse::Write(reply, Applied { position, output }));
                     }
                 });
-                self.view.clock.on_applied(position.term, state.last_entry_time());
+                self.view.cells.clock.on_applied(position.term, state.last_entry_time());
             }
             Commit::Snapshot { reply } => {
                 let seen = seen.clone();
-                let write_state = self.view.checks.clone().observe(state.snapshot());
+                let write_state = self.view.cells.to_node.checks.clone().observe(state.snapshot());
                 let write = move |out: &mut dyn Write| {
                     seen.write(out)?;
                     write_state(out)
@@ -351,9 +338,9 @@ impl<S: StateMachine> Applier<S> {
 
     /// Tells the node the hash and the size of the state after an entry or a snapshot.
     fn record(&self, index: u64, state: &S) {
-        self.view.checks.record(index, state.state_hash());
-        self.view.usage.state_bytes.store(state.size_bytes(), Ordering::Relaxed);
-        self.view.usage.history_bytes.store(state.history_bytes(), Ordering::Relaxed);
+        self.view.cells.to_node.checks.record(index, state.state_hash());
+        self.view.cells.to_node.usage.state_bytes.store(state.size_bytes(), Ordering::Relaxed);
+        self.view.cells.to_node.usage.history_bytes.store(state.history_bytes(), Ordering::Relaxed);
     }
 
     /// Notifies watchers and clients. Call it after releasing the lock, when the writes are

@@ -115,7 +115,7 @@ impl<S: StateMachine> Opened<S> {
     /// data in this directory.
     pub fn requirements_if_lowered(&self, own: &MemberSettings) -> Option<Requirements> {
         let settings = SharedSettings { own: own.clone(), ..self.replay.watch_settings().borrow().clone() };
-        let requirements = self.applier.view().usage.requirements(&settings);
+        let requirements = self.applier.view().cells.to_node.usage.requirements(&settings);
         let is_voter = settings.voters.contains_key(&self.identity.member);
         (is_voter && !requirements.reductions(own).is_empty()).then_some(requirements)
     }
@@ -279,8 +279,8 @@ impl DataDir {
     ) -> impl Future<Output = wal::Error> + use<S> {
         let identity = opened.identity.clone();
         let scrubber = Scrubber::new(&opened.wal, identity.clone());
-        let checks = opened.applier.view().checks.clone();
-        let usage = opened.applier.view().usage.clone();
+        let checks = opened.applier.view().cells.to_node.checks.clone();
+        let usage = opened.applier.view().cells.to_node.usage.clone();
         let check = move |dir: &DataDir| {
             let DataDir { disk, path, metrics, .. } = dir;
             // If a measurement fails, keep the previous value until the next check.

@@ -6,7 +6,7 @@
 
 use std::future::pending;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -57,8 +57,6 @@ pub struct Handle<S: StateMachine> {
     pub(crate) view: View<S>,
     pub(crate) own_urls: Arc<[PeerUrl]>,
     pub(crate) tls: Tls,
-    /// Shared with the node. See [`crate::internal::report_watchers`].
-    pub(crate) has_watchers: Arc<AtomicBool>,
 }
 
 impl<S: StateMachine> Clone for Handle<S> {
@@ -74,7 +72,6 @@ impl<S: StateMachine> Clone for Handle<S> {
             view: self.view.clone(),
             own_urls: self.own_urls.clone(),
             tls: self.tls.clone(),
-            has_watchers: self.has_watchers.clone(),
         }
     }
 }
@@ -170,11 +167,11 @@ impl<S: StateMachine> Handle<S> {
     ///
     /// Fails if the member is still joining, has stopped, or has diverged from its cluster.
     pub async fn check_stale_read(&self) -> Result<(), Rejection> {
-        let checks = &self.view.checks;
+        let from_node = &self.view.cells.from_node;
         if self.is_joining() {
             return Err(Rejection::Behind);
         }
-        if checks.is_unconfirmed.load(Ordering::Acquire) {
+        if from_node.is_unconfirmed.load(Ordering::Acquire) {
             // The barrier waits for contact with a leader, which compares the logs. If no leader
             // responds in time, the read goes ahead. Boxing this rare wait keeps the future small
             // for the common case.
@@ -184,7 +181,7 @@ impl<S: StateMachine> Handle<S> {
                 return Err(Rejection::Busy);
             }
         }
-        if checks.has_diverged.load(Ordering::Relaxed) {
+        if from_node.has_diverged.load(Ordering::Relaxed) {
             return Err(Rejection::Diverged);
         }
         if self.propose_channel.is_closed() { Err(Rejection::Stopping) } else { Ok(()) }
@@ -236,7 +233,7 @@ impl<S: StateMachine> Handle<S> {
     /// # Ok(()) }
     /// ```
     pub fn now(&self) -> Timestamp {
-        self.view.clock.now()
+        self.view.cells.clock.now()
     }
 
     /// Returns this member's ID. A member that rejoins after losing its data has a new one.
@@ -294,8 +291,7 @@ impl<S: StateMachine> Handle<S> {
     pub async fn reconfigure(&self, change: ClusterChange) -> Result<MemberId, ChangeFailure> {
         let (reply, response) = oneshot::channel();
         self.send(Request::Reconfigure { change, reply }).map_err(ChangeFailure::Rejected)?;
-        let result = response.await.unwrap_or(Err(ChangeFailure::Unknown));
-        result.map_err(|failure| failure.with_https(self.tls.secures(Port::Peer)))
+        response.await.unwrap_or(Err(ChangeFailure::Unknown))
     }
 
     /// Adds a learner, which becomes a voter once it has started and caught up. Returns its ID.
@@ -333,11 +329,8 @@ impl<S: StateMachine> Handle<S> {
     /// ```
     pub async fn status(&self) -> Result<NodeStatus, Rejection> {
         let mut status = self.ask(|reply| Request::Status { reply }).await?;
-        // The node knows nothing about TLS, so add the URL schemes and the secrets' fingerprints.
+        // The node knows nothing about TLS, so add the secrets' fingerprints.
         for member in &mut status.members {
-            for url in &mut member.urls {
-                *url = url.with_https(self.tls.secures(Port::Peer));
-            }
             member.secrets = match &member.connection {
                 Some(peer) if peer.stream_in => peer.secrets.clone(),
                 None if member.id == status.id => self.tls.fingerprints(),
@@ -356,7 +349,7 @@ impl<S: StateMachine> Handle<S> {
         self.barrier().await?;
         let mut copy = self.ask(|reply| Request::Copy { reply }).await??;
         let write_data = (&mut copy.data).await.map_err(|_| Rejection::Stopping)?;
-        Ok(Backup::new(copy, write_data, self.view.checks.clone()))
+        Ok(Backup::new(copy, write_data, self.view.cells.to_node.checks.clone()))
     }
 
     /// Makes all members verify their memory and their files now, and compare their hashes. It
@@ -460,7 +453,7 @@ impl<S: StateMachine> Handle<S> {
 
     /// Returns a peer URL with the scheme that the members use: `https://` if they have TLS.
     pub fn full_url(&self, url: &PeerUrl) -> String {
-        url.with_https(self.tls.secures(Port::Peer)).to_string()
+        url.to_url(self.tls.secures(Port::Peer))
     }
 
     /// Returns this member's discovery report. A service that serves it as JSON at

@@ -58,37 +58,37 @@ impl<S: StateMachine> Memory<'_, S> {
 
     /// Returns the memory usage of the log entries at the last tick.
     pub fn log_bytes(&self) -> u64 {
-        self.0.view.usage.log_bytes.load(Ordering::Relaxed)
+        self.0.view.cells.from_node.log_bytes.load(Ordering::Relaxed)
     }
 }
 
 /// Returns whether the member's disk is hung. Its writes then wait for the disk.
 pub fn is_disk_hung<S: StateMachine>(handle: &Handle<S>) -> bool {
-    handle.view.usage.is_disk_hung.load(Ordering::Relaxed)
+    handle.view.cells.from_node.is_disk_hung.load(Ordering::Relaxed)
 }
 
 /// Returns how many more free bytes the member's disk needs for a snapshot and a new segment.
 pub fn missing_disk_bytes<S: StateMachine>(handle: &Handle<S>) -> u64 {
-    let disk = handle.view.usage.disk.lock();
+    let disk = handle.view.cells.to_node.usage.disk.lock();
     disk.needed_bytes.saturating_sub(disk.free_bytes)
 }
 
 /// Returns the delays that the member has recently measured in its disk, process and links.
 pub fn delays<S: StateMachine>(handle: &Handle<S>) -> Delays {
-    handle.view.usage.delays.lock().clone()
+    handle.view.cells.from_node.delays.lock().clone()
 }
 
 /// Sets whether clients are watching this member's state for changes. If they are, the leader
 /// notifies this member of each commit immediately. Otherwise the leader waits up to 5 ms for the
 /// next entries, which saves messages.
 pub fn report_watchers<S: StateMachine>(handle: &Handle<S>, has_watchers: bool) {
-    handle.has_watchers.store(has_watchers, Ordering::Relaxed);
+    handle.view.cells.to_node.has_watchers.store(has_watchers, Ordering::Relaxed);
 }
 
 /// Returns the newest command format that all members support, as far as this member knows. It is 0
 /// before the cluster is bootstrapped.
 pub fn command_format<S: StateMachine>(handle: &Handle<S>) -> u32 {
-    handle.view.command_format.load(Ordering::Relaxed)
+    handle.view.cells.from_node.command_format.load(Ordering::Relaxed)
 }
 
 /// Sends a request to the leader's service. Returns the response, or `None` if the service gave no
@@ -108,7 +108,7 @@ pub async fn ask_leader<S: StateMachine>(handle: &Handle<S>, body: Bytes) -> Res
 /// Returns a receiver for the requests that this member gets as the leader of `term`. Call this
 /// function once per term.
 pub fn leader_requests<S: StateMachine>(handle: &Handle<S>, term: u64) -> mpsc::Receiver<LeaderRequest> {
-    handle.view.leader_channel.open(term)
+    handle.view.cells.leader_channel.open(term)
 }
 
 /// Returns how far each member is behind the leader, or `None` if no leader responds.
@@ -159,5 +159,5 @@ pub async fn health_reports<S: StateMachine>(handle: &Handle<S>) -> Result<Healt
 
 /// Sets the function that supplies the problems in this member's health reports.
 pub fn set_advisor<S: StateMachine>(handle: &Handle<S>, advise: Advise) {
-    handle.view.advisor.set(advise);
+    handle.view.cells.to_node.advisor.set(advise);
 }

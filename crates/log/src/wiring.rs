@@ -176,9 +176,6 @@ pub fn wire<S: StateMachine>(
     let id = settings.id;
     let view = applier.view();
     let own_urls = own_urls.into();
-    let clock = view.clock.clone();
-    let checks = view.checks.clone();
-    let usage = view.usage.clone();
     let scrubber = Scrubber::new(&wal, identity);
     let handle = Handle {
         id,
@@ -191,27 +188,20 @@ pub fn wire<S: StateMachine>(
         view,
         own_urls,
         tls,
-        has_watchers: Arc::default(),
     };
     let wal = start_wal(wal, wal_events_in)?;
     let peers = start_transport(&handle, peer_events_in);
     let io = NodeIo {
         propose_channel: propose_receiver,
-        has_watchers: handle.has_watchers.clone(),
         commit_channel: commit_sender,
-        leader_channel: handle.view.leader_channel.clone(),
-        command_format: handle.view.command_format.clone(),
         rules,
         leadership,
-        clock,
         wal,
         wal_events,
         peers,
         peer_events,
         snapshots,
-        checks,
-        usage,
-        advisor: handle.view.advisor.clone(),
+        cells: handle.view.cells.clone(),
         scrubber,
         metrics,
     };

@@ -70,6 +70,7 @@ use std::sync::Arc;
 
 use raftkv_base::rare_paths::Threshold;
 use raftkv_channels::advisor::Advisor;
+use raftkv_channels::cells::FromNode;
 use raftkv_channels::usage::Usage;
 use raftkv_cluster::metrics::Metrics;
 use tokio_util::sync::CancellationToken;
@@ -125,6 +126,7 @@ pub struct Node<A> {
     rules: Rules,
     advisor: Arc<Advisor>,
     usage: Arc<Usage>,
+    to_service: Arc<FromNode>,
     metrics: Arc<Metrics>,
 }
 

@@ -1,8 +1,9 @@
 //! The node's side of the *service*: the replicated application, which applies the commits.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::Ordering;
 
+use raftkv_channels::cells::FromNode;
 use raftkv_channels::leader_requests::LeaderChannel;
 use raftkv_channels::state_checks::StateChecks;
 use raftkv_channels::{Rejection, StateCopy};
@@ -23,8 +24,7 @@ pub struct ServiceHandle<A> {
     pub hung: HungService,
     checks: Arc<StateChecks>,
     leader_channel: Arc<LeaderChannel>,
-    /// The newest command format that all members support.
-    command_format: Arc<AtomicU32>,
+    to_service: Arc<FromNode>,
 }
 
 impl<A> ServiceHandle<A> {
@@ -33,10 +33,10 @@ impl<A> ServiceHandle<A> {
         commits: Commits<A>,
         checks: Arc<StateChecks>,
         leader_channel: Arc<LeaderChannel>,
-        command_format: Arc<AtomicU32>,
+        to_service: Arc<FromNode>,
     ) -> Self {
         let hung = HungService::new(settings.election_ticks as u64, settings.request_ticks(), settings.tick);
-        ServiceHandle { commits, hung, checks, leader_channel, command_format }
+        ServiceHandle { commits, hung, checks, leader_channel, to_service }
     }
 
     /// Checks whether the service is making progress.
@@ -75,9 +75,9 @@ impl<A> ServiceHandle<A> {
         if format > newest {
             return Err(Stopped::TooOld { format });
         }
-        let old_format = self.command_format.load(Ordering::Relaxed);
+        let old_format = self.to_service.command_format.load(Ordering::Relaxed);
         if format != old_format {
-            self.command_format.store(format, Ordering::Relaxed);
+            self.to_service.command_format.store(format, Ordering::Relaxed);
         }
         // The format is 0 until the cluster is bootstrapped.
         if old_format != 0 && old_format < format {

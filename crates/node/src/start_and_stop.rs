@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use raftkv_base::blocking;
+use raftkv_channels::cells::Cells;
 use tokio::runtime;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -29,6 +30,7 @@ impl<A: Send + 'static> Node<A> {
     /// Creates a node that continues where `replay` left off.
     pub fn new(settings: Settings, replay: Replay, io: NodeIo<A>) -> Self {
         let integrity = Integrity::new(&settings, &io, replay.is_fresh());
+        let Cells { to_node, from_node, clock, leader_channel } = io.cells;
         let limits = WriteLimits {
             batch_bytes: settings.message_bytes_max as usize,
             in_flight_bytes: replay.policy.in_flight_bytes_max() as usize,
@@ -37,20 +39,20 @@ impl<A: Send + 'static> Node<A> {
         };
         let Replayed { mut core, mut members, applied_changes, applied, origin } = replay.finish(&settings);
         members.set_own(settings.process.clone());
-        members.usage = io.usage.clone();
-        io.command_format.store(members.command_format(), Ordering::Relaxed);
+        members.usage = to_node.usage.clone();
+        from_node.command_format.store(members.command_format(), Ordering::Relaxed);
         core.delay_campaigns(settings.is_last_resort);
         let metrics = io.metrics;
         metrics.raft_commit_index.set(core.status().commit.cast_signed());
 
         let Settings { id, tick, .. } = settings;
         let boot = settings.process.boot;
-        let proposals = Proposals::new(id, boot, limits, io.rules, io.clock.clone(), metrics.clone());
-        let requests = Requests::new(&settings, io.propose_channel, proposals, io.leader_channel.clone());
-        let network = Network::new(&settings, io.peers, io.peer_events, io.clock, io.has_watchers, &core, applied);
+        let proposals = Proposals::new(id, boot, limits, io.rules, clock.clone(), metrics.clone());
+        let requests = Requests::new(&settings, io.propose_channel, proposals, leader_channel.clone());
+        let network = Network::new(&settings, io.peers, io.peer_events, clock, to_node.has_watchers, &core, applied);
         let disk = DiskIo::new(&settings, io.wal, io.wal_events, metrics.clone());
         let commits = Commits::new(io.commit_channel, applied);
-        let service = ServiceHandle::new(&settings, commits, io.checks, io.leader_channel, io.command_format);
+        let service = ServiceHandle::new(&settings, commits, to_node.checks, leader_channel, from_node.clone());
 
         Node {
             now: Tick::START,
@@ -64,12 +66,13 @@ impl<A: Send + 'static> Node<A> {
             changes: Changes::new(id, boot, applied_changes),
             election: Election::new(id, settings.election_ticks, tick, io.leadership, metrics.clone()),
             succession: Succession::default(),
-            snapshotter: Snapshotter::new(id, io.snapshots, origin, io.usage.clone(), tick, settings.is_temporary),
+            snapshotter: Snapshotter::new(id, io.snapshots, origin, to_node.usage.clone(), tick, settings.is_temporary),
             integrity,
             delays: DelayMeter::default(),
             rules: io.rules,
-            advisor: io.advisor,
-            usage: io.usage,
+            advisor: to_node.advisor,
+            usage: to_node.usage,
+            to_service: from_node,
             metrics,
             settings,
         }

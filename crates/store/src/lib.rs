@@ -12,8 +12,7 @@
 //!
 //! All decisions about ordering, consistency and time are made in this crate, where the simulation
 //! tests them. Front ends use the names at the crate root. The backup crate mainly uses
-//! [`backup`], [`settings`] and [`moment`], which parses a point in the store's past. Both also use
-//! [`verdict`], which judges the health of the cluster.
+//! [`backup`], [`settings`] and [`moment`], which parses a point in the store's past.
 
 #![warn(missing_docs, clippy::disallowed_types)]
 
@@ -29,7 +28,6 @@ pub mod state;
 mod state_machine;
 #[cfg(any(debug_assertions, feature = "testing"))]
 pub mod testing;
-pub mod verdict;
 
 pub use self::auto_compaction::AutoCompaction;
 pub use self::service::*;

@@ -124,7 +124,6 @@ impl PeerSupervisor {
         let urls = possible_urls(id, dialed, &self.logged.lock());
         let discover = async |url| discover(&self.shared.tls, &url).await;
         let Some(url) = find_duplicate(&urls, directory_id, boot, discover).await else { return Ok(()) };
-        let url = url.with_https(self.shared.tls.secures(raftkv_net::Port::Peer));
         if peer.log_throttles.superseded.is_due() {
             tracing::warn!(
                 peer = id.0,

@@ -33,9 +33,9 @@ pub fn remove(disk: &dyn Disk, dir: &Path) -> Result<(), Error> {
 /// Returns whether a file's disk space is reserved, so that the log can overwrite the file even on
 /// a full disk.
 ///
-/// A copy-on-write file reserves no space. On btrfs, that applies to segments that version 0.4 has
-/// created, and to copied segments. If the check fails, this returns false, because allocating a
-/// new file is the safe choice.
+/// A copy-on-write file reserves no space. On btrfs, that applies to every segment that was created
+/// without the no-copy-on-write attribute, such as a copy. If the check fails, this returns false,
+/// because allocating a new file is the safe choice.
 pub fn reserves_space(disk: &dyn Disk, path: &Path) -> bool {
     match disk.is_copy_on_write(path) {
         Ok(is_copy_on_write) => !is_copy_on_write,

@@ -5,10 +5,10 @@
 use std::sync::Arc;
 
 use raftkv_config::shares::safe_quota_bytes;
+use raftkv_diagnosis::{ClusterProblem, ProblemKind};
 use raftkv_front_end::metrics::Metrics;
 use raftkv_log::MemberId;
 use raftkv_store::settings::format_bytes;
-use raftkv_store::verdict::{ClusterProblem, ProblemKind};
 use raftkv_store::{DataMemory, MemoryStatus, Service};
 use tokio::sync::watch;
 

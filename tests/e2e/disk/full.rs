@@ -91,7 +91,7 @@ fn disk_without_free_block_allows_deletions() {
     fill_and_use(&disk, &mut node);
 }
 
-/// On btrfs, the copied segments are copy-on-write, like those of version 0.4.
+/// On btrfs, the copied segments are copy-on-write.
 #[test]
 fn copied_log_allows_deletions_on_a_full_disk() {
     let root = tempfile::tempdir().unwrap();

@@ -25,6 +25,10 @@ fn respond_with(response: &'static str) -> String {
     url
 }
 
+fn complaint_about(url: &str) -> String {
+    format!("{} speaks version 99", url.trim_start_matches("http://"))
+}
+
 pub fn take_backup() -> Vec<u8> {
     let cluster = Cluster::start(1);
     let shell = Shell::new(&cluster);
@@ -35,7 +39,7 @@ pub fn take_backup() -> Vec<u8> {
 #[test]
 fn new_member_waits_beside_other_version() {
     let other = start_other_version();
-    let complaint = format!("{other} speaks version 99");
+    let complaint = complaint_about(&other);
     for (is_restored, joins) in [(false, false), (false, true), (true, false)] {
         let mut cluster = Cluster::new(1);
         if is_restored {
@@ -56,20 +60,6 @@ fn new_member_waits_beside_other_version() {
     }
 }
 
-/// The report names version 7, as does that of 0.6. Only a header tells the two apart.
-#[test]
-fn new_member_waits_beside_0_5() {
-    let old = respond_with(
-        "HTTP/1.1 200 OK\r\nconnection: close\r\nx-raft-version: 7\r\nx-raft-newest-version: 7\r\n\r\n\
-         {\"peer_protocol\":7,\"report\":{\"loading\":{\"directory_id\":9,\"boot\":5}}}",
-    );
-    let mut cluster = Cluster::new(1);
-    let node = &mut cluster.nodes[0];
-    node.set_cluster(&format!("{},{old}", node.url()));
-    node.start();
-    node.wait_logged(&format!("{old} runs raftkv 0.5 or older"), 1);
-}
-
 #[test]
 fn other_version_is_rejected_and_logged() {
     let other = start_other_version();
@@ -83,5 +73,5 @@ fn other_version_is_rejected_and_logged() {
     connection.write_all(request.as_bytes()).unwrap();
     let response = std::io::read_to_string(connection).unwrap();
     assert!(response.starts_with("HTTP/1.1 412") && response.contains("x-raft-rejection: version"), "{response}");
-    node.wait_logged(&format!("{other} speaks version 99"), 1);
+    node.wait_logged(&complaint_about(&other), 1);
 }

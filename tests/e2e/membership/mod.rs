@@ -308,13 +308,13 @@ fn forgotten_member_delays_new_cluster() {
     let mut cluster = Cluster::start(3);
     cluster.nodes[0].must_put("k", "old");
     let forgotten = cluster.add_member(0, 4);
-    let url = cluster.nodes[forgotten].url();
+    let address = cluster.nodes[forgotten].peer_address();
     cluster.nodes[..3].iter_mut().for_each(|node| node.kill());
     // One at a time: two members that have not seen the old one yet would bootstrap the cluster.
     for node in &mut cluster.nodes[..3] {
         fs::remove_dir_all(&node.dir).unwrap();
         node.start();
-        node.wait_logged(&format!("{url} belongs to an existing cluster"), 1);
+        node.wait_logged(&format!("{address} belongs to an existing cluster"), 1);
     }
     for node in &cluster.nodes[..3] {
         assert_eq!(node.get("k").unwrap().status, 503, "{}", node.log());

@@ -43,29 +43,6 @@ fn port_in_use_is_named_in_error() {
 }
 
 #[test]
-fn peer_of_0_5_is_rejected_with_advice() {
-    let cluster = Cluster::start(2);
-    let node = &cluster.nodes[0];
-    let status = node.status().unwrap();
-    let response = agent()
-        .get(format!("{}/raft/stream/message", node.url()))
-        .header("host", "raft")
-        .header("x-raft-version", "7")
-        .header("x-raft-newest-version", "7")
-        .header("x-raft-from", "2")
-        .header("x-raft-to", "1")
-        .header("x-raft-bootstrap-hash", status["bootstrap_hash"].as_str().unwrap())
-        .header("x-raft-directory-id", "0000000000000002")
-        .header("x-raft-boot", "1")
-        .header("x-raft-peer-urls", cluster.nodes[1].url())
-        .header("x-raft-profile", r#"{"name":"kv2","client_urls":[],"command_format":14}"#)
-        .call()
-        .unwrap();
-    assert_eq!(response.headers()["x-raft-rejection"], "version");
-    node.wait_logged("upgrade all members to 0.6 first", 1);
-}
-
-#[test]
 fn unusable_directory_is_named_in_error() {
     let mut cluster = Cluster::start(1);
     let node = &cluster.nodes[0];

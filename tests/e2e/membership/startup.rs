@@ -98,7 +98,7 @@ fn machine_waits_for_its_address() {
     let Some(mut cluster) = three_machines(&[ADDRESSES, SHORT_TIMEOUT]) else { return };
     cluster.nodes[..2].iter_mut().for_each(Node::start);
     must_wait(&cluster.nodes[0], "a new cluster needs 3 of its 3 members");
-    for reason in ["matches the host name kv-2", "does not have the address of http://10.0.0.3:9021"] {
+    for reason in ["matches the host name kv-2", "does not have the address of 10.0.0.3:9021"] {
         remove_address(&cluster.nodes[2]);
         cluster.nodes[2].start();
         cluster.nodes[2].wait_logged(reason, 1);
@@ -157,7 +157,7 @@ fn majority_with_ids_bootstraps_and_keeps_ids() {
     let mut cluster = Cluster::with_flags(3, &[SHORT_TIMEOUT]);
     cluster.nodes[0].start();
     must_wait(&cluster.nodes[0], "a new cluster needs 2 of its 3 members");
-    cluster.nodes[0].wait_logged(&cluster.nodes[2].url(), 1);
+    cluster.nodes[0].wait_logged(&cluster.nodes[2].peer_address(), 1);
     cluster.nodes[0].kill();
     cluster.nodes[..2].iter_mut().for_each(Node::start);
     cluster.nodes[0].put_with_retries("k", "v");
@@ -175,7 +175,8 @@ fn lists_in_different_order_are_explained_in_log() {
     cluster.nodes[2].set_cluster(&other_order);
     cluster.nodes[0].start();
     cluster.nodes[2].start();
-    cluster.nodes[2].wait_logged(&format!("[{}], and this member with [{other_order}]", urls.join(",")), 1);
+    let complaint = format!("[{}], and this member with [{other_order}]", urls.join(","));
+    cluster.nodes[2].wait_logged(&complaint.replace("http://", ""), 1);
 }
 
 /// A loopback URL points each machine to itself.

@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::path::PathBuf;
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use raftkv_store::verdict::{ClusterProblem, ProblemKind};
+use raftkv_diagnosis::{ClusterProblem, ProblemKind};
 use rustix::process::Signal;
 use serde_json::Value;
 

@@ -26,7 +26,7 @@ fn first_start_names_the_missing_peers() {
     cluster.nodes[0].start();
     let [waiting, second, third] = &cluster.nodes[..] else { unreachable!() };
     let reason = "this member is waiting to start: a new cluster needs 2 of its 3 members";
-    wait_status(&[waiting], &[&format!("is unavailable: {reason}"), &second.url(), &third.url()]);
+    wait_status(&[waiting], &[&format!("is unavailable: {reason}"), &second.peer_address(), &third.peer_address()]);
 
     let (code, printed, _) = run(&["health", "--endpoints", &format!("{},{}", waiting.endpoint(), second.endpoint())]);
     let lines = Vec::from_iter(printed.lines());
@@ -176,9 +176,9 @@ fn blocked_peer_port_is_noted_at_every_endpoint() {
     assert!(!printed.contains("peer port of member 3"), "{printed}");
 }
 
-/// URLs on disk and between members always have `http://`.
+/// URLs on disk and between members always have `http://`, so a message must not show that scheme.
 #[test]
-fn secured_members_print_peer_urls_with_https() {
+fn secured_members_print_no_plain_peer_url() {
     let mut cluster = Cluster::start_secured(3, &[]);
     let shell = Shell::root(&cluster);
     shell.must_run("put k v");

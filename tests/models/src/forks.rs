@@ -46,7 +46,7 @@ enum Rollback {
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Mutant {
-    /// An entry that is no longer in memory agrees. Version 0.2 did this.
+    /// An entry that is no longer in memory agrees.
     NoTermHashes,
     NoHashAtFirstEntry,
     NoHashAtFirstWrite,

@@ -57,11 +57,11 @@ enum Mutant {
     ReplacementVotesAtOnce,
     /// Empty machines bootstrap a cluster as soon as they are a majority.
     MajorityBootstraps,
-    /// A damaged last frame counts as a torn write. Version 0.2 did this.
+    /// A damaged last frame counts as a torn write.
     DiscardsDamagedFrame,
     /// The member discards the frame, and votes again once a leader has caught it up.
     VotesOnceCaughtUp,
-    /// A member exits when its path no longer leads to its directory. Version 0.2 did this.
+    /// A member exits when its path no longer leads to its directory.
     ExitsWhenMoved,
 }
 

@@ -37,7 +37,7 @@ enum Faults {
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Mutant {
-    /// A learner is promoted whenever a majority would be alive afterwards. Version 0.2 did this.
+    /// A learner is promoted whenever a majority would be alive afterwards.
     NeverWaits,
     /// Each healthy learner delays replacements, even one whose promotion waits.
     WaitingLearnerDelays,

@@ -45,7 +45,7 @@ enum File {
 /// Other ways to judge an invalid last frame.
 #[derive(Debug, Clone, Copy)]
 enum Mutant {
-    /// It is always a torn write. Version 0.2 did this.
+    /// It is always a torn write.
     AlwaysTorn,
     /// It is always corruption.
     NeverTorn,

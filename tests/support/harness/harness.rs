@@ -498,7 +498,12 @@ impl Node {
     }
 
     pub fn url(&self) -> String {
-        format!("http://127.0.0.1:{}", self.peer_port)
+        format!("http://{}", self.peer_address())
+    }
+
+    /// Returns `HOST:PORT` of the peer port, as messages show it.
+    pub fn peer_address(&self) -> String {
+        format!("127.0.0.1:{}", self.peer_port)
     }
 
     /// Asks this member to add member `id`.

@@ -343,7 +343,7 @@ impl Survivor {
             match report {
                 Ok(Report::Member(view)) => views.push(view),
                 Err(DiscoveryError::NeedsTls(url)) => {
-                    return Err(Error::SecuredPeer(format!("{} is running and requires TLS", url.with_https(true))));
+                    return Err(Error::SecuredPeer(format!("{url} is running and requires TLS")));
                 }
                 Err(DiscoveryError::Untrusted(why)) => return Err(Error::SecuredPeer(why)),
                 // The peer is down, or is not a member of any cluster.

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use bytesize::ByteSize;
+use raftkv_diagnosis::{ClusterProblem, ProblemKind};
 use raftkv_log::MemberId;
 use raftkv_store::backup::JournalExtent;
-use raftkv_store::verdict::{ClusterProblem, ProblemKind};
 use tokio::time::Instant;
 
 /// A change usually reaches the archive within 10 s.

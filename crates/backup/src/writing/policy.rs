@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
+use raftkv_diagnosis::{ClusterProblem, ProblemKind};
 use raftkv_store::settings::{
     BACKUP_ALLOW_PLAINTEXT, BACKUP_RECIPIENTS, BACKUP_RETENTION, BACKUP_TO, MemberSettings, Setting, SharedSettings,
 };
-use raftkv_store::verdict::{ClusterProblem, ProblemKind};
 
 use crate::Recipients;
 

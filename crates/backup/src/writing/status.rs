@@ -10,10 +10,10 @@
 use std::fmt;
 
 use raftkv_base::counted;
+use raftkv_diagnosis::{ClusterProblem, ProblemKind};
 use raftkv_log::{ClusterId, MemberId};
 use raftkv_store::backup::JournalExtent;
 use raftkv_store::moment::Time;
-use raftkv_store::verdict::{ClusterProblem, ProblemKind};
 use serde::{Deserialize, Serialize};
 
 use super::retention::BackupReceipt;

@@ -10,8 +10,8 @@ use std::time::Duration;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
+use raftkv_diagnosis::Verdict;
 use raftkv_log::metrics::add;
-use raftkv_store::verdict::Verdict;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 

@@ -8,7 +8,7 @@ use std::mem;
 use std::time::Duration;
 
 use raftkv_base::counted;
-use raftkv_store::verdict::ProblemKind;
+use raftkv_diagnosis::ProblemKind;
 use tokio::time::Instant;
 use tracing::warn;
 

@@ -3,7 +3,6 @@
 //! The task wakes once per second. Requests never wait for it, and it logs nothing on a healthy
 //! member. `docs/design/front-end/diagnosis.md` explains the design.
 
-mod causes;
 mod connection_limit;
 mod elections;
 
@@ -13,11 +12,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftkv_base::counted;
+use raftkv_diagnosis::slow_requests::{DelayEvidence, Part, slow_parts};
 use raftkv_log::health::HealthReports;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
-use self::causes::{DelayEvidence, Part};
 use self::connection_limit::ConnectionLimit;
 use self::elections::Elections;
 use crate::Api;
@@ -47,7 +46,7 @@ pub async fn run(api: Arc<Api>) {
         connection_limit.check(&api);
 
         elections.sample(api.service.leadership());
-        let slow_parts = causes::slow_parts(api.service.id(), api.service.delays(), slow_requests.threshold);
+        let slow_parts = slow_parts(api.service.id(), api.service.delays(), slow_requests.threshold);
         if schedule.is_due(!slow_requests.is_empty(), slow_parts.parts(), Instant::now()) {
             // Writing the log line waits for the other members' reports. It runs in a separate
             // task, so that it does not delay the samples.

@@ -169,11 +169,11 @@ fn race_with_log_comparison_rejects_stale_read() {
         sender.try_send(Request::Batch(Vec::new())).unwrap();
         let (_, leadership) = watch::channel(Leadership::default());
         let handle = Handle::new(sender, leadership, Applier::new(Empty).view(), Vec::new());
-        let checks = handle.view.checks.clone();
-        checks.is_unconfirmed.store(true, Ordering::Relaxed);
+        let from_node = handle.view.cells.from_node.clone();
+        from_node.is_unconfirmed.store(true, Ordering::Relaxed);
         spawn(move || {
-            checks.has_diverged.store(true, Ordering::Relaxed);
-            checks.is_unconfirmed.store(false, Ordering::Release);
+            from_node.has_diverged.store(true, Ordering::Relaxed);
+            from_node.is_unconfirmed.store(false, Ordering::Release);
         });
         assert!(block_on(handle.check_stale_read()).is_err());
     });

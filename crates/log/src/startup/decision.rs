@@ -420,7 +420,7 @@ impl Startup {
                 let why = format!(
                     "the cluster of {url} does not list this machine; to admit it, run `etcdctl member add NAME \
                      --peer-urls {}`",
-                    own.urls[0]
+                    own.urls[0].to_url(own.urls[0].asks_for_tls())
                 );
                 return wait(Operator, why);
             }

@@ -70,7 +70,7 @@ pub trait Environment: Clone + Send + Sync + 'static {
 
     /// Collects the reports at `urls`, and of the peers that they name. Skips `own_urls`.
     fn survey(&self, urls: BTreeSet<PeerUrl>, own_urls: &[PeerUrl]) -> impl Future<Output = Survey> + Send {
-        Survey::take(urls, own_urls, self.is_https(), |url| self.clone().discover(url))
+        Survey::take(urls, own_urls, |url| self.clone().discover(url))
     }
 
     /// Connects to the process at `url`, so that it finds this member among its inbound peers.
@@ -87,8 +87,8 @@ pub trait Environment: Clone + Send + Sync + 'static {
         request: &JoinRequest,
     ) -> impl Future<Output = Result<Result<MemberId, ChangeFailure>, DiscoveryError>> + Send;
 
-    /// Returns whether the peer port has TLS. Messages then show all peer URLs with `https://`.
-    fn is_https(&self) -> bool {
+    /// Returns whether the peer port has TLS.
+    fn uses_tls(&self) -> bool {
         false
     }
 
@@ -198,7 +198,7 @@ impl Environment for RealEnvironment {
 
     async fn machine(&self, urls: Vec<PeerUrl>, join: &[PeerUrl]) -> Machine {
         let host_name = rustix::system::uname().nodename().to_string_lossy().into_owned();
-        let routed_url = routed_url(join).await.map(|url| url.with_https(self.is_https()));
+        let routed_url = routed_url(join).await;
         Machine { host_name, local_urls: local_urls(urls).await, routed_url }
     }
 
@@ -250,7 +250,7 @@ impl Environment for RealEnvironment {
         {
             peers.extend(PeerUrl::parse(&format!("https://{host}:{}", own_urls[0].port())));
         }
-        peers.iter().map(|url| url.with_https(self.is_https())).collect()
+        peers
     }
 
     fn trust_hosts(&self, members: &[Member]) {
@@ -282,7 +282,7 @@ impl Environment for RealEnvironment {
         transport::join(&self.tls, url, request).await
     }
 
-    fn is_https(&self) -> bool {
+    fn uses_tls(&self) -> bool {
         self.tls.secures(Port::Peer)
     }
 

@@ -28,7 +28,7 @@ use raftkv_base::{Backoff, blocking};
 use raftkv_channels::{ChangeFailure, Conflict, JoinRequest, JoinerDirectory};
 use raftkv_cluster::discovery::{ClusterView, EmptyDirectory, Report};
 use raftkv_cluster::settings::MemberSettings;
-use raftkv_cluster::{Member, PeerUrl, bootstrap_hash, set_https};
+use raftkv_cluster::{Member, PeerUrl, bootstrap_hash};
 use raftkv_transport::{InboundPeers, find_duplicate, record_inbound_peer};
 use raftkv_wal as wal;
 use raftkv_wal::identity::DirectoryIdentity;
@@ -74,7 +74,7 @@ pub async fn open<S: StateMachine>(
 ) -> Result<Started<S>, StartError> {
     environment.trust_hosts(&[]);
     let mut opener = Opener::new(flags, settings, data_dir, environment);
-    let OpenedMember { mut opened, members, mut own_urls, has_resumed } = match opener.open::<S>().await {
+    let OpenedMember { mut opened, members, own_urls, has_resumed } = match opener.open::<S>().await {
         Ok(opened) => opened,
         Err(error) => {
             if let Some(mark) = error.mark() {
@@ -83,7 +83,6 @@ pub async fn open<S: StateMachine>(
             return Err(error);
         }
     };
-    set_https(&mut own_urls, environment.is_https());
     opened.replay.advertise(&own_urls).map_err(StartError::OwnUrls)?;
 
     let monitor = new_monitor(flags, &opened, &own_urls);
@@ -252,8 +251,7 @@ impl<'a, E: Environment> Opener<'a, E> {
         let boot = opened.recovered.boot;
         let is_restored = opened.is_restored();
         let initial_members = opened.recovered.initial_members.clone();
-        let mut known = StoredMember { id, is_restored, initial_members, members: opened.replay.members_in_log() };
-        set_https(known.members.iter_mut().flat_map(|member| &mut member.urls), environment.is_https());
+        let known = StoredMember { id, is_restored, initial_members, members: opened.replay.members_in_log() };
         environment.trust_hosts(&known.members);
 
         let logged = known.members.iter().find(|member| member.id == id).map_or(&[][..], |own| &own.urls);
@@ -514,14 +512,13 @@ impl<'a, E: Environment> Opener<'a, E> {
             }
             Ok(Err(failure @ ChangeFailure::Invalid(_))) => return StartError::JoinRejected { url, failure }.into(),
             Ok(Err(ChangeFailure::Conflict(Conflict::AddressInUse { url, id }))) => {
-                let url = url.with_https(self.environment.is_https());
                 format!(
                     "{url} is the address of member {id}, which the leader will replace once it finds that member \
                      unreachable"
                 )
             }
             Ok(Err(ChangeFailure::Conflict(conflict @ Conflict::NotAdded))) => {
-                let url = quote(request.urls[0].to_string());
+                let url = quote(request.urls[0].to_url(self.environment.uses_tls()));
                 let why = format!("{conflict}; to admit it, run `raftkv member add {url}` as root");
                 return Blocked::Wait(WaitsFor::Operator, why);
             }

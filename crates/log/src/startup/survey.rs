@@ -27,14 +27,8 @@ pub struct Survey {
 }
 
 impl Survey {
-    /// Asks `urls`, and then the peers that they name. Skips `own_urls`. `is_https` is the scheme
-    /// with which messages show the URLs.
-    pub async fn take<F>(
-        urls: BTreeSet<PeerUrl>,
-        own_urls: &[PeerUrl],
-        is_https: bool,
-        discover: impl Fn(PeerUrl) -> F,
-    ) -> Survey
+    /// Asks `urls`, and then the peers that they name. Skips `own_urls`.
+    pub async fn take<F>(urls: BTreeSet<PeerUrl>, own_urls: &[PeerUrl], discover: impl Fn(PeerUrl) -> F) -> Survey
     where
         F: Future<Output = Result<Report, DiscoveryError>> + Send + 'static,
     {
@@ -48,7 +42,6 @@ impl Survey {
                     continue;
                 }
                 asked.insert(url.clone());
-                let url = url.with_https(is_https);
                 let response = discover(url.clone());
                 requests.spawn(async move { (url, response.await) });
             }

@@ -1,7 +1,5 @@
 //! Constructors and methods of the log's types that only tests need.
 
-use std::sync::Arc;
-
 use raftkv_channels::{Leadership, Payload, ProposeSender};
 use raftkv_cluster::settings::{Setting, SharedSettings};
 use raftkv_cluster::{LogPosition, MemberId};
@@ -39,7 +37,6 @@ impl<S: StateMachine> Handle<S> {
             view,
             own_urls: own_urls.into(),
             tls: Tls::default(),
-            has_watchers: Arc::default(),
         }
     }
 
@@ -50,7 +47,7 @@ impl<S: StateMachine> Handle<S> {
 
     /// Returns the value of the last [`crate::internal::report_watchers`].
     pub fn has_watchers(&self) -> bool {
-        self.has_watchers.load(std::sync::atomic::Ordering::Relaxed)
+        self.view.cells.to_node.has_watchers.load(std::sync::atomic::Ordering::Relaxed)
     }
 
     /// Returns a handle that sees only this shared setting.

@@ -12,6 +12,7 @@ pub mod latency;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use raftkv_channels::cells::FromNode;
 use raftkv_channels::usage::Usage;
 use raftkv_channels::{Rejection, Space};
 use raftkv_cluster::MemberId;
@@ -84,10 +85,10 @@ impl DiskIo {
     }
 
     /// Checks the write in progress, and tells the service whether the disk is hung.
-    pub fn tick(&mut self, core: &mut Core, usage: &Usage, now: Tick) {
+    pub fn tick(&mut self, core: &mut Core, to_service: &FromNode, now: Tick) {
         self.wal.tick();
         self.hung.tick(&self.wal, core, now);
-        usage.is_disk_hung.store(self.hung.hangs(), Ordering::Relaxed);
+        to_service.is_disk_hung.store(self.hung.hangs(), Ordering::Relaxed);
     }
 
     /// Returns why a full or hung disk cannot take a write, if that is the case.

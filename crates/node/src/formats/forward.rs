@@ -44,7 +44,7 @@ pub enum Forward {
     ///
     /// The leader appends no write later than `timeout` after the batch has arrived. If the writes
     /// are waiting for the leader's window, the leader rejects them once only `reserve` is left of
-    /// the timeout. Version 0.6 sends no reserve.
+    /// the timeout.
     Writes { batch: u64, writes: Vec<(RequestId, Bytes)>, timeout: Duration, reserve: Duration },
     /// Lists the rejected writes of a batch. The leader has appended the others.
     Response { batch: u64, rejected: Vec<(RequestId, Rejection)>, admission: Admission },

@@ -50,7 +50,7 @@ impl<A: Send + 'static> Node<A> {
             connection_errors: self.network.connection_errors(),
             reverse_peers: connections.iter().filter(|peer| peer.is_reversed).map(|peer| peer.id).collect(),
             problems: self.advisor.problems(self.symptoms()),
-            delays: Some(self.usage.delays.lock().clone()),
+            delays: Some(self.to_service.delays.lock().clone()),
         }
     }
 

@@ -184,7 +184,7 @@ impl<A: Send + 'static> Node<A> {
         if was_joining && !self.members.is_joining() {
             self.service.commits.note_joined();
         }
-        info!(id = change.member().0, "members changed: {}", change.with_https(self.members.is_https()));
+        info!(id = change.member().0, "members changed: {change}");
         // A joining member also applies past replacements, which should not be logged as new
         // warnings.
         if let ClusterChange::Join(JoinRequest { id, replaces: Some(old), .. }) = change

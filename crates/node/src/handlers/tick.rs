@@ -40,7 +40,7 @@ impl<A: Send + 'static> Node<A> {
     /// Updates what this member knows about the time, its memory, disk and service, and its peers.
     fn observe(&mut self) {
         self.network.synchronize_clock(&self.core);
-        self.usage.log_bytes.store(self.core.log_memory_bytes(), Ordering::Relaxed);
+        self.to_service.log_bytes.store(self.core.log_memory_bytes(), Ordering::Relaxed);
         self.requests.tick(&self.core);
         self.observe_disk();
         self.observe_service();
@@ -50,7 +50,7 @@ impl<A: Send + 'static> Node<A> {
     }
 
     fn observe_disk(&mut self) {
-        self.disk.tick(&mut self.core, &self.usage, self.now);
+        self.disk.tick(&mut self.core, &self.to_service, self.now);
         if self.disk.hung.is_late() {
             let id = self.settings.id;
             self.network.table.note_late_disk(id, self.now);
@@ -82,7 +82,7 @@ impl<A: Send + 'static> Node<A> {
         let summary =
             self.delays.tick(self.settings.tick, &self.core, &mut self.disk.wal, table, connections, self.now);
         if let Some(summary) = summary {
-            *self.usage.delays.lock() = summary;
+            *self.to_service.delays.lock() = summary;
         }
     }
 

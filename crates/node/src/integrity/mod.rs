@@ -28,6 +28,7 @@ use std::sync::atomic::Ordering::{Relaxed, Release};
 
 use raft::eraftpb::MessageType;
 use raftkv_channels as channel;
+use raftkv_channels::cells::FromNode;
 use raftkv_channels::state_checks::StateChecks;
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::status::{Finding, FindingKind, Verification};
@@ -69,6 +70,7 @@ pub struct Integrity {
     boot: u64,
     election_ticks: u64,
     checks: Arc<StateChecks>,
+    to_service: Arc<FromNode>,
     comparisons: Comparisons,
     verifier: Verifier,
     findings: Findings,
@@ -110,15 +112,16 @@ impl Integrity {
     /// `is_fresh` tells whether the member starts with an unused log.
     pub fn new<A>(settings: &Settings, io: &NodeIo<A>, is_fresh: bool) -> Self {
         // After a restart, stale reads first wait for a leader to compare this member's log.
-        io.checks.is_unconfirmed.store(!is_fresh, Relaxed);
+        io.cells.from_node.is_unconfirmed.store(!is_fresh, Relaxed);
         Integrity {
             id: settings.id,
             boot: settings.process.boot,
             election_ticks: settings.election_ticks as u64,
-            checks: io.checks.clone(),
-            comparisons: Comparisons::new(io.checks.clone()),
+            checks: io.cells.to_node.checks.clone(),
+            to_service: io.cells.from_node.clone(),
+            comparisons: Comparisons::new(io.cells.to_node.checks.clone()),
             verifier: Verifier::new(io.scrubber.clone(), settings.verify_interval, settings.tick, settings.seed),
-            findings: Findings::new(io.clock.clone(), io.metrics.clone()),
+            findings: Findings::new(io.cells.clock.clone(), io.metrics.clone()),
             reports: Reports::default(),
             faults: Faults::new(),
             is_outvoted: false,
@@ -144,7 +147,7 @@ impl Integrity {
 
     /// Whether this member must not respond to clients from its state.
     pub fn has_diverged(&self) -> bool {
-        self.checks.has_diverged.load(Relaxed)
+        self.to_service.has_diverged.load(Relaxed)
     }
 
     /// Whether the log of a peer contradicts this member's.
@@ -233,7 +236,7 @@ impl Integrity {
     /// Releases the stale reads that wait after a restart until a leader has compared this member's
     /// log with its own.
     pub fn confirm_log(&self) {
-        self.checks.is_unconfirmed.store(false, Release);
+        self.to_service.is_unconfirmed.store(false, Release);
     }
 
     /// Makes a verification due now, because there is a sign of corruption.
@@ -433,7 +436,7 @@ impl Integrity {
             None => self.comparisons.differences().any(is_undecided),
             Some(leader) => self.contradicts(leader) || self.faults.contains_key(&FindingKind::Log),
         };
-        self.checks.has_diverged.store(has_other_log || self.is_outvoted, Relaxed);
+        self.to_service.has_diverged.store(has_other_log || self.is_outvoted, Relaxed);
     }
 
     /// Returns the difference from a peer that has outvoted this member, if any.

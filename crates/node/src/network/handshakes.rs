@@ -155,7 +155,7 @@ impl Handshakes<'_> {
         if self.members.vote_guard.rejected(peer) {
             let connections = self.peers.status();
             let urls = connections.iter().filter(|other| other.id == peer).flat_map(|other| &other.urls);
-            let urls: Vec<String> = urls.map(|url| url.with_https(self.members.is_https()).to_string()).collect();
+            let urls: Vec<String> = urls.map(ToString::to_string).collect();
             warn!(
                 "member {peer} at {} belongs to an older cluster, in which this machine had a different data \
                  directory, so this member does not vote. Restart this member to join that cluster. If that cluster is \

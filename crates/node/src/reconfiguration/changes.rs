@@ -330,7 +330,7 @@ impl Changes {
                 if core.propose_change(change).is_err() {
                     return Some(waiting);
                 }
-                info!(change = %waiting.logged.change.with_https(members.is_https()), "membership change proposed");
+                info!(change = %waiting.logged.change, "membership change proposed");
                 self.in_flight = Some(request);
                 waiting.attempts.open();
                 waiting.acknowledge()

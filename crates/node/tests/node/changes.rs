@@ -258,7 +258,7 @@ async fn joining_directory_gets_one_id() {
     assert_eq!(node.change(ClusterChange::Remove(MemberId(4))).await, Ok(()));
     assert_eq!(join(66, "http://c:4").await, Ok(MemberId(6)), "an ID is never used again");
     let taken = join(77, "http://c:4").await.map(drop);
-    assert!(is_conflict(&taken, "http://c:4 is the address of member 6"), "{taken:?}");
+    assert!(is_conflict(&taken, "c:4 is the address of member 6"), "{taken:?}");
 }
 
 /// A learner that awaits an operator replicates the log, but is never promoted automatically.

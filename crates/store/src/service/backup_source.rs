@@ -15,7 +15,7 @@ use crate::command::{Command, JournalChange};
 use crate::moment::Time;
 use crate::settings::{HISTORY_BYTES, SharedSettings};
 use crate::state::{HISTORY_BYTES_MIN, JournalCopy, JournalExtent};
-use crate::verdict::ClusterProblem;
+use raftkv_diagnosis::ClusterProblem;
 
 /// A running member, as scheduled backups see it. It cannot write keys.
 ///

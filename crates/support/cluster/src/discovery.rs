@@ -31,20 +31,6 @@ pub enum Report {
     Member(ClusterView),
 }
 
-impl Report {
-    /// Returns the URLs of the current and the intended members.
-    pub fn urls_mut(&mut self) -> Vec<&mut PeerUrl> {
-        let (urls, members) = match self {
-            Report::Loading { .. } => return Vec::new(),
-            Report::Empty(empty) => (&mut empty.former_peers, Vec::from_iter(&mut empty.listed)),
-            Report::Member(view) => {
-                (&mut view.urls, view.members.iter_mut().chain(&mut view.initial_members).collect())
-            }
-        };
-        urls.iter_mut().chain(members.into_iter().flat_map(|member| &mut member.urls)).collect()
-    }
-}
-
 /// A data directory that has never taken part in a cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EmptyDirectory {

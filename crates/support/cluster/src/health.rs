@@ -44,8 +44,7 @@ pub struct HealthReport {
     pub lags: Option<Lags>,
     /// The errors that keep this member from receiving messages from a peer, by the peer's ID.
     pub connection_errors: BTreeMap<MemberId, ConnectionError>,
-    /// The peers that this member cannot dial, and reaches through reverse connections. Version 0.6
-    /// does not report this.
+    /// The peers that this member cannot dial, and reaches through reverse connections.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub reverse_peers: Vec<MemberId>,
     /// The problems that this member has found, other than unhealthy members.
@@ -86,8 +85,7 @@ pub struct ConnectionError {
     pub message: String,
     /// Whether a process responded at the peer's address, but one side rejected the other.
     pub is_rejection: bool,
-    /// Whether a process has responded that it has not started raft yet. Version 0.6 does not report
-    /// this.
+    /// Whether a process has responded that it has not started raft yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_starting: bool,
 }

@@ -117,14 +117,6 @@ pub struct LogSummary {
     pub last_hash: u64,
 }
 
-/// Sets the scheme with which URLs are displayed. URLs that were read from disk or received from a
-/// peer always have `http://`, even if the cluster uses TLS.
-pub fn set_https<'a>(urls: impl IntoIterator<Item = &'a mut PeerUrl>, is_https: bool) {
-    for url in urls {
-        url.is_https = Ignored(is_https);
-    }
-}
-
 /// Formats the URLs of one member, separated by `+`.
 pub fn format_urls(urls: &[PeerUrl]) -> String {
     urls.iter().map(PeerUrl::to_string).collect::<Vec<_>>().join("+")
@@ -137,14 +129,15 @@ pub fn format_members(members: &[Member]) -> String {
 
 /// The URL of a peer port: `http://HOST:PORT` or `https://HOST:PORT` in lower case, without a path.
 ///
-/// The scheme is only for display, so that a cluster keeps its identity when it turns on TLS.
-/// Comparisons ignore it, and URLs on disk and between members always have `http://`.
+/// It is identified and displayed as `HOST:PORT`. Whether members use TLS is a setting of the whole
+/// cluster, which keeps its identity when it turns TLS on. Use [`PeerUrl::to_url`] where a URL must
+/// have a scheme.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct PeerUrl {
     host: String,
     port: u16,
-    is_https: Ignored,
+    asks_for_tls: Ignored,
 }
 
 /// A flag that takes no part in comparisons.
@@ -207,7 +200,7 @@ impl PeerUrl {
         if address.ip().is_some_and(|ip| ip.to_canonical().is_unspecified()) {
             return Err(InvalidAddress::Wildcard);
         }
-        Ok(PeerUrl { host: address.host, port, is_https: Ignored(scheme == Scheme::Https) })
+        Ok(PeerUrl { host: address.host, port, asks_for_tls: Ignored(scheme == Scheme::Https) })
     }
 
     /// Whether only this machine can reach the URL.
@@ -237,38 +230,38 @@ impl PeerUrl {
         PeerUrl { port, ..self.clone() }
     }
 
-    /// Returns whether the URL is displayed with `https://`.
-    pub fn is_https(&self) -> bool {
-        self.is_https.0
+    /// Returns whether the parsed text began with `https://`. A member without TLS rejects such a
+    /// setting. The result means nothing for a URL from the disk or from a peer.
+    pub fn asks_for_tls(&self) -> bool {
+        self.asks_for_tls.0
     }
 
-    /// Returns an equal URL that is displayed with `https://` or with `http://`.
-    pub fn with_https(&self, is_https: bool) -> Self {
-        PeerUrl { is_https: Ignored(is_https), ..self.clone() }
+    /// Returns `https://HOST:PORT` with `uses_tls`, and otherwise `http://HOST:PORT`.
+    pub fn to_url(&self, uses_tls: bool) -> String {
+        format!("{}://{self}", if uses_tls { "https" } else { "http" })
     }
 
-    /// Returns the `http://` form, which is stored on disk and sent to peers. All versions can
-    /// parse it.
+    /// Returns the `http://` form, which is stored on disk and sent to peers.
     pub fn canonical(&self) -> String {
-        format!("http://{}:{}", self.host, self.port)
+        self.to_url(false)
     }
 
     /// Returns `HOST:PORT`, for connecting and binding.
     pub fn authority(&self) -> String {
-        format!("{}:{}", self.host, self.port)
+        self.to_string()
     }
 }
 
 impl Default for PeerUrl {
     /// Returns `http://127.0.0.1:9021`, the URL of a single node.
     fn default() -> Self {
-        PeerUrl { host: "127.0.0.1".to_owned(), port: 9021, is_https: Ignored(false) }
+        PeerUrl { host: "127.0.0.1".to_owned(), port: 9021, asks_for_tls: Ignored(false) }
     }
 }
 
 impl fmt::Display for PeerUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}://{}:{}", if self.is_https() { "https" } else { "http" }, self.host, self.port)
+        write!(f, "{}:{}", self.host, self.port)
     }
 }
 
@@ -312,7 +305,7 @@ impl ClientUrl {
     ///
     /// Fails like [`PeerUrl::parse`].
     pub fn parse(text: &str) -> Result<Self, InvalidPeerUrl> {
-        PeerUrl::parse(text).map(|url| ClientUrl(url.to_string()))
+        PeerUrl::parse(text).map(ClientUrl::from)
     }
 
     /// Returns the host: a name, an IPv4 address, or an IPv6 address in brackets.
@@ -330,6 +323,12 @@ impl ClientUrl {
 impl fmt::Display for ClientUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
+    }
+}
+
+impl From<PeerUrl> for ClientUrl {
+    fn from(parsed: PeerUrl) -> Self {
+        ClientUrl(parsed.to_url(parsed.asks_for_tls()))
     }
 }
 
@@ -450,9 +449,8 @@ pub fn separation(one: &Member, other: &Member) -> Option<String> {
     if !is_local(local) || !is_remote(remote) {
         return None;
     }
-    let is_https = one.urls.iter().chain(&other.urls).any(PeerUrl::is_https);
-    let local_url = local.urls.first()?.with_https(is_https);
-    let remote_url = remote.urls.first()?.with_https(is_https);
+    let local_url = local.urls.first()?;
+    let remote_url = remote.urls.first()?;
     Some(format!(
         "member {} has the loopback URL {local_url}, which member {} at {remote_url} cannot reach",
         local.id, remote.id
@@ -481,7 +479,7 @@ mod tests {
 
     #[test]
     fn url_is_normalized() {
-        assert_eq!(PeerUrl::parse("http://LocalHost:0080").unwrap().to_string(), "http://localhost:80");
+        assert_eq!(PeerUrl::parse("http://LocalHost:0080").unwrap().canonical(), "http://localhost:80");
         assert_eq!(PeerUrl::parse("http://[0:0::1]:80").unwrap().authority(), "[::1]:80");
         assert_eq!(PeerUrl::parse("http://raft_1:80").unwrap().authority(), "raft_1:80", "as Docker Compose names it");
     }
@@ -489,7 +487,8 @@ mod tests {
     #[test]
     fn scheme_of_peer_url_changes_no_identity() {
         let [plain, secure] = ["http://a:1", "https://a:1"].map(|url| PeerUrl::parse(url).unwrap());
-        assert_eq!((&plain, plain.cmp(&secure), &*secure.to_string()), (&secure, Ordering::Equal, "https://a:1"));
+        assert_eq!((&plain, plain.cmp(&secure), &*secure.to_string()), (&secure, Ordering::Equal, "a:1"));
+        assert_eq!([plain.to_url(true), secure.to_url(false)], ["https://a:1", "http://a:1"]);
         assert_eq!(serde_json::to_string(&secure).unwrap(), r#""http://a:1""#);
         assert_eq!(
             bootstrap_hash(&[Member { id: MemberId(1), urls: vec![plain] }]),

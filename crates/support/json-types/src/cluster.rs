@@ -107,13 +107,10 @@ pub struct MemberVerdict {
     /// Whether it is unhealthy, or its clients' writes fail for a reason of its own.
     pub is_impaired: bool,
     /// Whether its process is known to run. It may still be cut off from other members.
-    #[serde(default)]
     pub is_running: bool,
     /// The members whose peer port it cannot dial. It uses the connections that they open instead.
-    #[serde(default)]
     pub reverse_peers: Vec<MemberId>,
     /// The healthy followers to which this healthy follower has no connection.
-    #[serde(default)]
     pub unreachable_followers: Vec<MemberId>,
     /// Its role.
     pub role: Option<RaftRole>,

@@ -6,14 +6,14 @@ use serde_json::{Value, json};
 
 use crate::*;
 
-/// Each line has a request, and the response of version 0.3.0.
-const RECORDED: &str = include_str!("responses-0.3.txt");
+/// Each line has a request, and a response with the fields that the client must keep reading.
+const RECORDED: &str = include_str!("responses.txt");
 
 /// These objects are maps, in which another field would be another entry.
 const MAPS: [&str; 4] = ["addresses", "disagreement", "positions", "settings"];
 
 #[test]
-fn responses_of_0_3_with_new_fields_lose_nothing() {
+fn responses_with_new_fields_lose_nothing() {
     check::<AuthSetting>("GET /v1/auth");
     check::<DeleteResult>("DELETE /v1/kv?prefix=n");
     check::<Directory>("GET /v1/browse?preview=true");

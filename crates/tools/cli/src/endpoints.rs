@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use raftkv_client::{Client, Error};
-use raftkv_store::verdict::Verdict;
+use raftkv_diagnosis::Verdict;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 

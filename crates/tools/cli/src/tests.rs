@@ -80,7 +80,7 @@ fn every_flag_sets_its_value() {
         assert_eq!((config.id, config.port, config.log_format), (Some(MemberId(2)), 0, LogFormat::Json));
         let urls: Vec<_> = config.cluster.iter().map(|member| (member.id, member.urls.len())).collect();
         assert_eq!(urls, [(MemberId(1), 1), (MemberId(2), 2)]);
-        let old: Vec<String> = config.moved_from.iter().flatten().map(ToString::to_string).collect();
+        let old: Vec<String> = config.moved_from.iter().flatten().map(PeerUrl::canonical).collect();
         assert_eq!(old, ["http://d:1", "http://e:1", "http://f:1"]);
         assert_eq!(config.listen, Some(vec!["[::1]:80".to_owned()]));
         assert_eq!(config.listen_peer, Some(vec!["b:2".to_owned()]));
@@ -411,7 +411,7 @@ fn procfile_and_script_start_same_members() {
     for line in procfile.lines() {
         let (_, flags) = line.split_once(" -- ").expect("flags after --");
         let config = serve(flags).unwrap();
-        let urls: Vec<_> = config.cluster.iter().flat_map(|member| &member.urls).map(ToString::to_string).collect();
+        let urls: Vec<_> = config.cluster.iter().flat_map(|member| &member.urls).map(PeerUrl::canonical).collect();
         assert!(script.contains(&format!("readonly members={}\n", urls.join(","))), "{line}");
         let home = script.lines().find_map(|line| line.strip_prefix("home=$root/")).expect("a default directory");
         assert_eq!(config.data_dir(), PathBuf::from(format!("{home}/raftkv-{}", ids.len() + 1)));

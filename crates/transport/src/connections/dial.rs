@@ -14,7 +14,7 @@ use hyper::body::Body;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 use raftkv_cluster::PeerUrl;
-use raftkv_net::{Connection, DialError, Port, Tls, resolve};
+use raftkv_net::{Connection, DialError, Tls, resolve};
 use tokio::time::timeout;
 
 use crate::state::peer::{Peer, PeerRoute};
@@ -115,7 +115,7 @@ pub async fn dial(tls: &Tls, peer: &Peer) -> io::Result<Connection> {
 
 /// Connects to one URL. The error names the URL.
 pub async fn dial_url(tls: &Tls, url: &PeerUrl) -> Result<Connection, ConnectError> {
-    open(tls, url).await.map_err(|cause| ConnectError { url: url.with_https(tls.secures(Port::Peer)), cause })
+    open(tls, url).await.map_err(|cause| ConnectError { url: url.clone(), cause })
 }
 
 /// Starts HTTP/1 on a connection.

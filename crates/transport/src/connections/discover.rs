@@ -11,7 +11,7 @@ use http_body_util::Full;
 use hyper::{Request, Response, StatusCode};
 use raftkv_channels::{ChangeFailure, ClusterChange, Conflict, JoinRequest};
 use raftkv_cluster::discovery::{ClusterView, DiscoveryError, Report};
-use raftkv_cluster::{Member, MemberId, PeerUrl, set_https};
+use raftkv_cluster::{Member, MemberId, PeerUrl};
 use raftkv_net::{DialError, Port, Tls, explain, is_other_protocol};
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
@@ -19,9 +19,9 @@ use tokio::time::timeout;
 use super::dial::{dial_url, drive, handshake};
 use super::exchange::{describe_failure, read_response};
 use crate::IO_TIMEOUT;
-use crate::protocol::handshake::{discovery_request, invitation, is_too_old, join_request, set_host};
+use crate::protocol::handshake::{discovery_request, invitation, join_request, set_host};
 use crate::protocol::rejection::{CERTIFICATE_REJECTED, needs_tls};
-use crate::protocol::versioned_report::{parse_report, too_old};
+use crate::protocol::versioned_report::parse_report;
 
 const REPORT_BYTES_MAX: usize = 1 << 20;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -32,12 +32,8 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// Fails if the connection fails, or if no valid report arrives in time, by default 2 s.
 pub async fn discover(tls: &Tls, url: &PeerUrl) -> Result<Report, DiscoveryError> {
-    let is_https = tls.secures(Port::Peer);
-    let url = &url.with_https(is_https);
     let response = exchange(tls, discovery_request(url), url, REPORT_TIMEOUT).await?;
-    let mut report = parse_report(url, response.headers(), parse_response(tls, url, &response)?)?;
-    set_https(report.urls_mut(), is_https);
-    Ok(report)
+    parse_report(url, parse_response(tls, url, &response)?)
 }
 
 /// Sends this member's cluster ID and URLs to a process that is starting at `url`. That process
@@ -61,8 +57,7 @@ pub async fn join(
     let body = serde_json::to_vec(request).expect("a join request is plain data");
     // The responder times out after `IO_TIMEOUT`. Wait long enough to receive its error.
     let response = exchange_as_member(tls, join_request(body.into()), url, 2 * IO_TIMEOUT).await?;
-    let outcome: Result<MemberId, ChangeFailure> = parse_response(tls, url, &response)?;
-    Ok(outcome.map_err(|failure| failure.with_https(tls.secures(Port::Peer))))
+    parse_response(tls, url, &response)
 }
 
 /// Connects back to the sender of a join request, and checks that it reports the request's
@@ -90,7 +85,7 @@ pub async fn verify_joiner<F: Future<Output = Result<Report, DiscoveryError>>>(
             Ok(Report::Member(found)) if directory_id == Some(found.directory_id()) && found.is_same_cluster(view) => {
                 return Ok(ClusterChange::Move(Member { id: found.id, urls: found.urls }));
             }
-            Ok(_) => format!("another process listens at {}", url.authority()),
+            Ok(_) => format!("another process listens at {url}"),
             Err(error) => error.to_string(),
         };
     }
@@ -181,9 +176,7 @@ fn parse_response<T: DeserializeOwned>(
     url: &PeerUrl,
     response: &Response<Bytes>,
 ) -> Result<T, DiscoveryError> {
-    if is_too_old(response.headers()) {
-        Err(too_old(url))
-    } else if response.status() == StatusCode::OK
+    if response.status() == StatusCode::OK
         && let Ok(body) = serde_json::from_slice(response.body())
     {
         Ok(body)

@@ -28,8 +28,7 @@ use super::rejection::{PeerRejection, RequestError};
 /// encoding of forwarded writes.
 ///
 /// Each request and response names a range of versions: the version in which it is written, and the
-/// newest version that its sender speaks. For example, the requests of raftkv 0.6 name 7 and 8, and
-/// those of raftkv 0.5 name 7 for both.
+/// newest version that its sender speaks.
 pub const VERSION: u64 = 8;
 
 pub const STREAM: &str = "/raft/stream/message";
@@ -341,18 +340,9 @@ pub fn insert_versions(headers: &mut HeaderMap) {
 
 /// Returns whether the sender of `headers` names a range of versions that excludes this member's.
 pub fn is_other_version(headers: &HeaderMap) -> bool {
-    is_too_old(headers) || decimal(headers, &PROTOCOL).is_some_and(|version| version > VERSION)
-}
-
-/// Returns whether the sender of `headers` runs raftkv 0.5 or older.
-pub fn is_too_old(headers: &HeaderMap) -> bool {
-    newest_version(headers).is_some_and(|newest| newest < VERSION)
-}
-
-/// Returns the newest version that the sender of `headers` speaks, or `None` if the headers name no
-/// version.
-pub fn newest_version(headers: &HeaderMap) -> Option<u64> {
-    decimal(headers, &NEWEST).or(decimal(headers, &PROTOCOL))
+    let oldest = decimal(headers, &PROTOCOL);
+    let newest = decimal(headers, &NEWEST).or(oldest);
+    oldest.is_some_and(|oldest| oldest > VERSION) || newest.is_some_and(|newest| newest < VERSION)
 }
 
 /// Checks the `Host` and version headers, which every request has.

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use raftkv_channels::{ChangeFailure, ClusterChange, Conflict};
 use raftkv_cluster::MemberId;
 use raftkv_cluster::discovery::ClusterView;
-use raftkv_net::Port;
 use tokio::sync::oneshot;
 use tracing::info;
 
@@ -31,22 +30,19 @@ pub async fn check_permission(
         return Ok(());
     }
     let failure = ChangeFailure::from(Conflict::NotAdded);
-    audit(shared, &change.with_https(shared.tls.secures(Port::Peer)), &Some(Err(failure.clone())), address);
+    audit(shared, change, &Some(Err(failure.clone())), address);
     Err(failure)
 }
 
 /// Passes a verified change from the process at `address` to the node. Returns the member's ID, or
 /// `None` if the node does not respond in time.
 pub async fn reconfigure(shared: &Arc<Shared>, change: ClusterChange, address: SocketAddr) -> JoinOutcome {
-    let is_https = shared.tls.secures(Port::Peer);
-    let change = change.with_https(is_https);
     let (sender, receiver) = oneshot::channel();
     let task_shared = shared.clone();
     // The change proceeds even if the requester disconnects, so a separate task records the
     // outcome.
     shared.tasks.spawn(async move {
         let outcome = task_shared.events.ask(|reply| PeerEvent::Join { change: change.clone(), reply }).await;
-        let outcome = outcome.map(|result| result.map_err(|failure| failure.with_https(is_https)));
         audit(&task_shared, &change, &outcome, address);
         sender.send(outcome).ok();
     });

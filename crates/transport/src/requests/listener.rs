@@ -32,7 +32,7 @@ use crate::connections::stream::send::MessageStream;
 use crate::events::PeerEvent;
 use crate::protocol::handshake::{
     CALL, DISCOVERY, ENTRY_STREAM, JOIN, PING, REVERSE, Requester, SNAPSHOT, STREAM, check_host_and_version,
-    has_omitted_profile, is_too_old, omit_profile,
+    has_omitted_profile, omit_profile,
 };
 use crate::protocol::rejection::{NEEDS_TLS_RESPONSE, PeerRejection, REJECTION, RequestError};
 use crate::protocol::stream_kind::StreamKind;
@@ -180,9 +180,6 @@ async fn respond(
     request: Request<Incoming>,
 ) -> Response<PeerResponseBody> {
     let shared = &supervisor.shared;
-    if is_too_old(request.headers()) && shared.old_peer_throttle.is_due() {
-        tracing::warn!(address = %origin.address, "rejected a peer of raftkv 0.5 or older; upgrade all members to 0.6 first");
-    }
     let knows_profile = has_omitted_profile(request.headers());
     let mut response = match route(supervisor, connection, origin, request).await {
         Ok(response) => response,

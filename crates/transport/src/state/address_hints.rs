@@ -57,7 +57,7 @@ impl AddressHints {
     }
 
     /// Records the source addresses that `peer` reports in a response. The response must have
-    /// passed the handshake. A member that runs raftkv 0.6 does not send this header.
+    /// passed the handshake.
     pub fn record_header(&self, peer: MemberId, headers: &HeaderMap) {
         let parse = |json: &HeaderValue| serde_json::from_slice::<Sources>(json.as_bytes()).ok();
         if let Some(sources) = headers.get(HEADER).and_then(parse) {

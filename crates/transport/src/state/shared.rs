@@ -59,7 +59,6 @@ pub struct Shared {
     pub inbound_peers: InboundPeers,
     pub join_policy: Option<JoinPolicy>,
     pub failed_join_throttle: LogThrottle,
-    pub old_peer_throttle: LogThrottle,
     pub tls: Tls,
     started: Instant,
 }
@@ -88,7 +87,6 @@ impl Shared {
             connections: Gauge::default(),
             join_policy: settings.join_policy,
             failed_join_throttle: LogThrottle::default(),
-            old_peer_throttle: LogThrottle::default(),
             reversed_sender,
             reversed_receiver: Mutex::new(reversed_receiver),
             body_bytes: Semaphore::new(BODY_BYTES_MAX),

@@ -410,8 +410,7 @@ async fn keep_alives_measure_the_round_trip() {
     assert!(of_one.status().round_trip_seconds.is_some() && of_two.status().round_trip_seconds.is_some());
 }
 
-/// The requests come from raftkv 0.6, from this release, and from a future release that also speaks
-/// the next protocol version.
+/// The sender may also speak the previous protocol version, or the next one.
 #[tokio::test]
 async fn stream_opens_for_any_range_with_version_8() {
     let one = Node::alone(1);

@@ -92,10 +92,9 @@ async fn other_member_at_peer_address_is_not_used() {
     assert_eq!(one.rejected().await, (2, PeerRejection::WrongReceiver));
 }
 
-/// A member that runs raftkv 0.5 rejects the `Host` header before it checks the version, so its
-/// rejection code is not `version`.
+/// A peer of another version may find the request malformed before it checks the version.
 #[tokio::test]
-async fn response_of_0_5_is_recognized_by_its_version() {
+async fn other_version_is_recognized_by_its_headers() {
     let response = "400 Bad Request\r\nX-Raft-Rejection: malformed\r\nX-Raft-Version: 7\r\nX-Raft-Newest-Version: 7";
     let (old_url, old) = fake_peer(2, response, Bytes::new());
     let (listener, url) = listen();

@@ -248,7 +248,7 @@ fn join_through_the_peer_port_is_audited() {
     let mut cluster = Cluster::start(1);
     let machine = cluster.new_machine(0);
     cluster.nodes[machine].start();
-    let (node, action) = (&cluster.nodes[0], format!("add a member at {}", cluster.nodes[machine].url()));
+    let (node, action) = (&cluster.nodes[0], format!("add a member at {}", cluster.nodes[machine].peer_address()));
     wait_audited(node, &[r#"event="member" outcome="ok" address=127.0.0.1:"#, &action]);
     assert!(node.get("metrics").unwrap().text().contains(r#"audit_events_total{event="member",outcome="ok"}"#));
 }

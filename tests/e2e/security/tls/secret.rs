@@ -111,7 +111,7 @@ fn member_with_wrong_secret_says_so_and_waits() {
         give_secret(node, &other, &[]);
     }
     nodes[1..].iter_mut().for_each(Node::start);
-    nodes[1..].iter().for_each(|node| node.wait_logged("a peer already has data: connect to https://", 1));
+    nodes[1..].iter().for_each(|node| node.wait_logged("a peer already has data: connect to 127.", 1));
 }
 
 #[test]

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use futures_util::Stream;
-use raftkv_store::verdict::{ClusterProblem, ProblemKind};
+use raftkv_diagnosis::{ClusterProblem, ProblemKind};
 use tokio::time::sleep;
 use tracing::warn;
 

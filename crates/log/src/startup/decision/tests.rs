@@ -133,7 +133,7 @@ fn member_with_data_keeps_its_address() {
     }
     for flags in [list(""), list(IPS), list(IPS).id(1), join("kv9")] {
         check(flags.urls_on_resume(&data(IPS), &at("10.0.0.1")), Is(urls("10.0.0.1")));
-        check(flags.urls_on_resume(&data(IPS), &at("")), Waits("does not have the address of http://10.0.0.1"));
+        check(flags.urls_on_resume(&data(IPS), &at("")), Waits("does not have the address of 10.0.0.1"));
         check(flags.behind_nat().urls_on_resume(&data(IPS), &at("")), Is(urls("10.0.0.1")));
     }
 }
@@ -460,7 +460,7 @@ fn join_needs_one_usable_cluster() {
     check(with_id().running(ClusterView { command_format: 2, ..view(2, 2) }).decide(), Fails("too old"));
     let through_proxy = || Facts::new(join("proxy").advertise("kv4")).response("proxy", Ok(Report::Member(view(2, 2))));
     check(through_proxy().running(view(2, 2)).decide(), joins_as("kv2", member(0, "kv4")));
-    check(through_proxy().decide(), Waits("advertises http://kv2:9021, which this machine cannot reach"));
+    check(through_proxy().decide(), Waits("advertises kv2:9021, which this machine cannot reach"));
 }
 
 #[test]
@@ -555,7 +555,7 @@ fn only_removal_while_it_waits_admits_corrupt_member() {
 fn corrupt_member_at_new_address_awaits_removal() {
     let moved = |id| ClusterView { members: members("kv9 kv2 kv3"), ..view(id, 2) };
     let facts = without_id().running(moved(2)).running(moved(3));
-    check(facts.check_healing(&corrupt()), Waits("lists this member at http://kv9:9021"));
+    check(facts.check_healing(&corrupt()), Waits("lists this member at kv9:9021"));
 }
 
 impl Facts {

@@ -247,12 +247,6 @@ impl Members {
         Some(Member { id: self.id, urls: urls.to_vec() })
     }
 
-    /// Whether this member's own peer URLs use `https://`. If so, messages to the operator show all
-    /// peer URLs with that scheme.
-    pub fn is_https(&self) -> bool {
-        self.address_book.advertised.iter().any(PeerUrl::is_https)
-    }
-
     /// Whether member `id` is a learner that waits for an operator to promote it.
     pub fn awaits_operator(&self, id: MemberId) -> bool {
         self.learner_reasons.get(&id) == Some(&LearnerReason::AwaitsOperator)

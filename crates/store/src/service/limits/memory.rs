@@ -16,7 +16,7 @@ use tokio::sync::RwLockWriteGuard;
 use crate::service::Service;
 use crate::state::{Defragmentation, State};
 use crate::state_machine::{Loading, SnapshotCopies};
-use crate::verdict::{ClusterProblem, ProblemKind};
+use raftkv_diagnosis::{ClusterProblem, ProblemKind};
 
 /// The *headroom* is a tenth of the memory limit. With less than that free, memory is *nearly
 /// exhausted*.

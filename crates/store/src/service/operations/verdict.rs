@@ -16,7 +16,7 @@ use crate::service::{Error, Hasher, Result, Service, Session};
 use crate::settings::{QUOTA_BYTES, format_bytes, requires_tls};
 use crate::state::{Requirement, State};
 use crate::state_machine::Store;
-use crate::verdict::{ClusterProblem, ProblemKind, Verdict, advise, judge};
+use raftkv_diagnosis::{ClusterProblem, ProblemKind, Verdict, advise, judge};
 
 /// The quota usage at which the verdict reports `StoreFilling`.
 const FILLING_PERCENT: u64 = 90;

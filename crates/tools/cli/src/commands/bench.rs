@@ -222,6 +222,6 @@ impl Bench {
 }
 
 fn endpoint(text: &str) -> Result<String, String> {
-    let url = peer_url(text).map(|url| url.to_string());
+    let url = peer_url(text).map(|url| url.to_url(url.asks_for_tls()));
     url.map_err(|_| "use http://HOST:PORT or https://HOST:PORT, for example http://127.0.0.1:9121".to_owned())
 }

@@ -4,10 +4,10 @@ use std::io;
 use std::path::{self, Path, PathBuf};
 
 use clap::Args;
-use raftkv_backup::member_directory::find_store;
 use raftkv_backup::{PartialFile, Recipients, etcd_snapshot, restore};
 use raftkv_base::message::quote;
 use raftkv_client::Client;
+use raftkv_data_dir::member_directory::find_store;
 use raftkv_store::backup::{PasswordHash, State};
 
 use super::backup::download;

@@ -10,9 +10,9 @@ use bytesize::ByteSize;
 use clap::Args;
 use raftkv_backup::fetch::BackupVerification;
 use raftkv_backup::inspect::{InspectionReport, inspect};
-use raftkv_backup::member_directory::find_store;
 use raftkv_backup::{Coverage, FileName, Location, is_hour_directory};
 use raftkv_base::counted;
+use raftkv_data_dir::member_directory::find_store;
 
 use crate::client::block_on;
 use crate::error::{CommandError, FAILED, Result, printed};

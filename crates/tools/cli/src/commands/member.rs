@@ -5,9 +5,9 @@ use raftkv_base::counted;
 use raftkv_base::message::quote;
 use raftkv_client::{Client, Error, Member as Listed};
 use raftkv_config::values::peer_url;
+use raftkv_diagnosis::tolerated_failures;
 use raftkv_log::status::MemberHealth;
 use raftkv_log::{MemberId, PeerUrl};
-use raftkv_store::verdict::tolerated_failures;
 use serde_json::json;
 
 use super::{ClientCommand, CommandGroup, OutputFormat, Printer, Result};
@@ -74,7 +74,7 @@ impl ClientCommand for CommandGroup<MemberCommand> {
         let id = match self.command {
             MemberCommand::List => return list(client, out).await,
             MemberCommand::Add { url, learner } => {
-                let url = url.to_string();
+                let url = url.to_url(url.asks_for_tls());
                 let id = client.add_member(&url, learner).await?;
                 let known = join_url(&url, client).await;
                 let secret = if known.starts_with("https:") { " --secret-file FILE" } else { "" };
@@ -88,7 +88,7 @@ impl ClientCommand for CommandGroup<MemberCommand> {
                 id
             }
             MemberCommand::Update { member: MemberIdArg { id }, url } => {
-                client.update_member(id, &url.to_string()).await?;
+                client.update_member(id, &url.canonical()).await?;
                 id
             }
             MemberCommand::Promote(MemberIdArg { id }) => {

@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::Args;
-use raftkv_backup::member_directory::find_store;
 use raftkv_backup::restore::Survivor;
 use raftkv_config::kind::Declare;
+use raftkv_data_dir::member_directory::find_store;
 use raftkv_log::Tls;
 use raftkv_tls::{KeyFiles, Keyring, PeerFiles, PeerNames, SecretSource, TlsSources};
 use tokio::sync::watch;

@@ -6,14 +6,15 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use raftkv_backup::etcd_directory::{MEMBER, OLD, RENAMED};
 use raftkv_backup::etcd_snapshot::{self, LoadedSnapshot};
 use raftkv_backup::restore::{self, FirstRevision};
-use raftkv_backup::{LocalBackup, LocalChain, Location, etcd_directory, member_directory};
+use raftkv_backup::{LocalBackup, LocalChain, Location};
 use raftkv_base::FileLock;
 use raftkv_base::message::quote;
 use raftkv_base::typed_path;
 use raftkv_config::CLUSTER_DEFAULT;
+use raftkv_data_dir::etcd_directory::{MEMBER, OLD, RENAMED};
+use raftkv_data_dir::{etcd_directory, member_directory};
 use raftkv_log::{Member, MemberId, PeerUrl};
 use raftkv_store::backup::State;
 

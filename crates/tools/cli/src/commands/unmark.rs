@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use raftkv_backup::member_directory::find_store;
 use raftkv_base::typed_path;
+use raftkv_data_dir::member_directory::find_store;
 use raftkv_log::{Remedy, offline};
 
 use crate::confirm::Confirmation;

@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::Path;
 
-use raftkv_backup::{etcd_directory, etcd_snapshot};
+use raftkv_backup::etcd_snapshot;
+use raftkv_data_dir::etcd_directory;
 
 use super::input::Values;
 use super::urls::{Url, join};

@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytesize::ByteSize;
-use raftkv_backup::{etcd_directory, member_directory};
 use raftkv_config::sources::Variables;
 use raftkv_config::{Config, DeferredLogLine, Shares, ranges};
+use raftkv_data_dir::{etcd_directory, member_directory};
 use raftkv_tls::Tls12Suite;
 
 use super::input::Values;

@@ -295,7 +295,7 @@ async fn check_stream_response<T>(
             "the peer requires TLS; start this member with the cluster's secret or its certificates".to_owned(),
         ));
     }
-    // raftkv 0.5 rejects the request's `Host` before it looks at the version.
+    // A peer of another version may reject the request with any code, so its version comes first.
     if is_other_version(response.headers()) {
         return Err(Ended::Rejected(PeerRejection::Version));
     }

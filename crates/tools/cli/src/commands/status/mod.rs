@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use clap::Args;
 use raftkv_base::counted;
 use raftkv_client::{Client, Status};
-use raftkv_store::verdict::{ClusterProblem, Verdict, complete};
+use raftkv_diagnosis::{ClusterProblem, Verdict, complete};
 use serde_json::{Value, json};
 
 use self::wrap::wrap;

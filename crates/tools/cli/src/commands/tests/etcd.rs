@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use clap::{Args, FromArgMatches};
-use raftkv_backup::member_directory::find_store;
+use raftkv_data_dir::member_directory::find_store;
 use raftkv_store::backup::{State, Store};
 use serde_json::json;
 

@@ -15,8 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-use raftkv_log::health::{Delay, Delays};
-use raftkv_log::{MemberId, quorum};
+use raftkv_cluster::health::{Delay, Delays};
+use raftkv_cluster::{MemberId, quorum};
 
 /// A request may wait for this many delays, one after the other.
 const DELAYS_PER_REQUEST: u64 = 4;

@@ -1,11 +1,12 @@
 use std::io::ErrorKind;
 
-use raftkv_log::Profile;
-use raftkv_log::health::{ConnectionError, SnapshotFailure, Symptom};
-use raftkv_log::status::MemberHealth::*;
-use raftkv_log::status::RaftRole;
+use raftkv_cluster::Profile;
+use raftkv_cluster::health::{ConnectionError, SnapshotFailure, Symptom};
+use raftkv_cluster::status::MemberHealth::*;
+use raftkv_cluster::status::RaftRole;
 
 use super::*;
+use crate::{Severity, advise};
 
 fn members(voters: u64) -> Vec<MemberStatus> {
     let member = |id| MemberStatus {

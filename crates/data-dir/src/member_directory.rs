@@ -7,10 +7,9 @@
 //! ```
 //!
 //! There is no `member/wal`, so a job that archives etcd's `snap` and `wal` fails instead of saving
-//! nothing. Version 0.4 created that directory in place of `used`.
+//! nothing. An existing `member/wal` also shows that the member has had a store.
 //!
-//! A *flat* store is directly in the data directory. `raftkv serve` creates one, as did version
-//! 0.3.
+//! A *flat* store is directly in the data directory. `raftkv serve` creates one.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -21,7 +20,7 @@ use raftkv_wal::identity::{DirectoryLock, LOCK};
 use raftkv_wal::mark::{Mark, RELOADED};
 use raftkv_wal::set_aside::{self, SET_ASIDE};
 
-use super::etcd_directory::{self, DATABASE, MEMBER, OLD, README, RENAMED, WAL};
+use crate::etcd_directory::{self, DATABASE, MEMBER, OLD, README, RENAMED, WAL};
 
 /// The directory of the store within `member`.
 const STORE: &str = "raftkv";

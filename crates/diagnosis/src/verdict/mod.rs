@@ -4,22 +4,18 @@
 //! `raftkv status`, the console, the metrics and the alerts only display the verdict.
 //! `docs/design/store/verdict.md` explains the design.
 
-mod advice;
-mod problem;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeSet;
 
 use raftkv_base::counted;
-pub use raftkv_json_types::{MemberVerdict, Verdict};
-pub use raftkv_log::health::{ClusterProblem, Severity};
-use raftkv_log::health::{HealthReport, HealthReports};
-use raftkv_log::status::{Lag, MemberHealth, MemberStatus, Trend};
-use raftkv_log::{BOOTSTRAP, MemberId, quorum};
+use raftkv_cluster::health::{ClusterProblem, HealthReport, HealthReports};
+use raftkv_cluster::status::{Lag, MemberHealth, MemberStatus, Trend};
+use raftkv_cluster::{BOOTSTRAP, MemberId, quorum};
+use raftkv_json_types::{MemberVerdict, Verdict};
 
-pub(crate) use self::advice::advise;
-pub use self::problem::ProblemKind;
+use crate::problem::ProblemKind;
 
 /// The action for a member that is running, but is cut off from others.
 const REPAIR_LINKS: &str = "check the firewalls and the routes between these members, in both directions. If the link \

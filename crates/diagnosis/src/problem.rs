@@ -5,8 +5,8 @@
 
 use std::fmt::Display;
 
-use raftkv_log::MemberId;
-use raftkv_log::health::{ClusterProblem, Severity};
+use raftkv_cluster::MemberId;
+use raftkv_cluster::health::{ClusterProblem, Severity};
 use strum::{IntoStaticStr, VariantArray};
 
 /// The kinds of problem that this version reports.

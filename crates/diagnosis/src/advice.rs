@@ -5,14 +5,14 @@
 
 use std::io::ErrorKind;
 
-use raftkv_log::MemberId;
-use raftkv_log::health::{ClusterProblem, DiskSpace, SnapshotFailure, Symptom};
-use raftkv_log::status::{Finding, FindingKind};
+use raftkv_cluster::MemberId;
+use raftkv_cluster::health::{ClusterProblem, DiskSpace, SnapshotFailure, Symptom};
+use raftkv_cluster::status::{Finding, FindingKind};
 
-use super::problem::ProblemKind;
+use crate::problem::ProblemKind;
 
 /// Describes a symptom that the node of member `id` has observed.
-pub(crate) fn advise(id: MemberId, symptom: Symptom) -> ClusterProblem {
+pub fn advise(id: MemberId, symptom: Symptom) -> ClusterProblem {
     match symptom {
         Symptom::CommitsOverdue { waiting_bytes } => ProblemKind::ReplicationSlow.problem(
             Some(id),

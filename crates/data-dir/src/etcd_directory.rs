@@ -11,11 +11,11 @@ pub const RENAMED: &str = "member.etcd";
 pub const OLD: &str = "member.old";
 /// The path of etcd's database within `member`. raftkv puts a directory there, the *marker*, which
 /// keeps etcd from starting.
-pub(super) const DATABASE: &str = "snap/db";
+pub(crate) const DATABASE: &str = "snap/db";
 /// The only file in the marker.
-pub(super) const README: &str = "README";
+pub(crate) const README: &str = "README";
 /// The directory of etcd's WAL within `member`.
-pub(super) const WAL: &str = "wal";
+pub(crate) const WAL: &str = "wal";
 
 /// Returns the first of the paths `name`, `name.2`, `name.3` in `dir` that is free.
 pub fn unused_path(dir: &Path, name: &str) -> PathBuf {
@@ -73,6 +73,6 @@ pub fn has_wal(dir: &Path) -> bool {
 }
 
 /// Lists a directory, and ignores errors. The log reports an unreadable data directory later.
-pub(super) fn children(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+pub(crate) fn children(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
 }
