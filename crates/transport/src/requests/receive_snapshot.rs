@@ -26,8 +26,8 @@ use crate::protocol::rejection::RequestError;
 use crate::protocol::stream_kind::StreamKind;
 use crate::snapshot::progress::TransferMeter;
 use crate::snapshot::{
-    BLOCK_BYTES, BLOCKS_QUEUED_MAX, ESTIMATED_BYTES, FILE_BYTES_MAX, MESSAGE_FRAME_BYTES_MAX, STALL_TIMEOUT,
-    SnapshotFiles, SnapshotSink,
+    BLOCK_BYTES, BLOCKS_QUEUED_MAX, ESTIMATED_BYTES, MESSAGE_FRAME_BYTES_MAX, STALL_TIMEOUT, SnapshotFiles,
+    SnapshotSink,
 };
 use crate::state::peer::Peer;
 use crate::state::shared::Shared;
@@ -131,9 +131,6 @@ async fn read_file(
     let mut chunk = rest;
     loop {
         meter.add(chunk.len() as u64);
-        if meter.done_bytes() > FILE_BYTES_MAX {
-            return Err(RequestError::TooLarge);
-        }
         while !chunk.is_empty() {
             let capacity = BLOCK_BYTES - block.len();
             block.extend_from_slice(&chunk.split_to(capacity.min(chunk.len())));

@@ -3,7 +3,8 @@
 //! The request body is a frame with the raft message, followed by a snapshot file. The sender
 //! serializes the file from its state during the transfer, so it needs no disk. Each side keeps
 //! only a few blocks in memory, regardless of the file size. An interrupted transfer is not
-//! resumed: the sending node receives an event, and raft starts a new transfer.
+//! resumed: the sending node receives an event, and raft starts a new transfer. The file has no size
+//! limit of its own, because a member must be able to receive any state that the quota allows.
 //!
 //! The transport does not know the file's format. The owner of the files implements
 //! [`SnapshotFiles`] and verifies each received file before the node uses it.
@@ -17,8 +18,6 @@ use hyper::header::HeaderName;
 use raftkv_channels::WriteSnapshot;
 use raftkv_cluster::LogPosition;
 
-/// The largest snapshot file that a member sends or accepts.
-pub const FILE_BYTES_MAX: u64 = 64 << 30;
 /// The file is produced, sent and written in blocks of this size.
 pub const BLOCK_BYTES: usize = 256 << 10;
 /// The maximum number of blocks queued between the connection and the file I/O thread.
