@@ -85,6 +85,25 @@ tests:
           - {value: 1, labels: '{alertname="RaftkvMemberDown", job="raftkv", instance="a"}'}
           - {value: 1, labels: '{alertname="RaftkvClusterDown", job="raftkv"}'}
 
+  - name: all pods of one namespace are gone, and come back
+    interval: 1m
+    input_series:
+      - series: 'up{namespace="db", job="db/raftkv", instance="raftkv-0"}'
+        values: 1x9 stale _x109 1x10
+      - series: 'up{namespace="web", job="web/raftkv", instance="raftkv-0"}'
+        values: 1x130
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 11m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 119m
+        exp_samples:
+          - {value: 1, labels: '{alertname="RaftkvClusterDown", job="db/raftkv"}'}
+      - expr: *firing
+        eval_time: 121m
+        exp_samples: []
+
   - name: a member is cut off, and then the quorum is lost
     interval: 1m
     input_series:

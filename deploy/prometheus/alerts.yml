@@ -7,8 +7,12 @@
 groups:
   - name: raftkv-availability
     rules:
+      # Prometheus has no target for a pod without an address, so this also looks for series that
+      # have ended within a day.
       - alert: RaftkvClusterDown
-        expr: max by (namespace, job) (up{job=~".*raftkv.*"}) == 0
+        expr: |
+          group by (namespace, job) (last_over_time(up{job=~".*raftkv.*"}[1d]))
+          unless max by (namespace, job) (up{job=~".*raftkv.*"}) == 1
         for: 2m
         labels:
           severity: critical
