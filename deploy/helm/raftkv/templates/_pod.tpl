@@ -4,6 +4,9 @@
 serviceAccountName: {{ include "raftkv.name" . }}
 automountServiceAccountToken: false
 enableServiceLinks: false
+{{- /* A peer's name has three dots. With a lower ndots, musl would skip the search path. */}}
+dnsConfig:
+  options: [{name: ndots, value: "5"}]
 securityContext: {{- toYaml .Values.podSecurityContext | nindent 2 }}
 {{- range $key := list "imagePullSecrets" "nodeSelector" "tolerations" "priorityClassName" }}
 {{- with get $.Values $key }}
