@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use crate::harness::{Cluster, KillOnDrop, Node, StopOnDrop, binary, command, free_port, raftkv, request, stdout_of};
 use crate::harness::{wait_for, wait_for_or};
-use crate::pages::code_blocks;
+use crate::pages::{code_blocks, read};
 use crate::requirements::{require, require_node_module, require_program, require_python_module, succeeds};
 
 const ACQUIRED: &str = "lock acquired";
@@ -308,8 +308,10 @@ fn tutorial(cluster: &Cluster, main: &str) -> Command {
         fs::write(cluster.root.path().join(name), &block).unwrap();
     }
     let endpoints = Vec::from_iter(cluster.nodes.iter().map(Node::endpoint)).join(",");
+    fs::write(cluster.root.path().join("raftkv.py"), read("examples/raftkv.py")).unwrap();
+    let program = format!("import raftkv; kv = raftkv.Client()\n{main}");
     let mut python = command("python3");
-    python.args(["-uc", main]).current_dir(&cluster.root).env("RAFTKV_ENDPOINTS", endpoints);
+    python.args(["-uc", &program]).current_dir(&cluster.root).env("RAFTKV_ENDPOINTS", endpoints);
     python
 }
 
@@ -318,8 +320,8 @@ fn tutorial_name_and_limit_hold_among_competitors() {
     const MAIN: &str = "
 import concurrent.futures, limiter, links
 with concurrent.futures.ThreadPoolExecutor(8) as pool:
-    print(list(pool.map(lambda n: links.create('raft', f'https://{n}'), range(16))).count(None))
-    print(sum(pool.map(lambda _: limiter.allow('ann', 5), range(16))))";
+    print(list(pool.map(lambda n: links.create(kv, 'raft', f'https://{n}'), range(16))).count(None))
+    print(sum(pool.map(lambda _: limiter.allow(kv, 'ann', 5), range(16))))";
     if require_program("python3") {
         assert_eq!(stdout_of(&mut tutorial(&Cluster::start(3), MAIN)), "1\n5\n");
     }
@@ -331,7 +333,7 @@ fn tutorial_registration_outlasts_its_ttl_and_member() {
         return;
     }
     let mut cluster = Cluster::start(3);
-    let main = "import registry, threading; registry.register(threading.Event(), 8001)";
+    let main = "import registry, threading; registry.register(threading.Event(), kv, 8001)";
     let _instance = Program::start(&cluster, "instance", &mut tutorial(&cluster, main));
     let is_listed = |node: &Node| node.get("instances/8001").is_ok_and(|response| response.status == 200);
     wait_for("the registration", || is_listed(&cluster.nodes[1]).then_some(()));

@@ -1,24 +1,16 @@
-//! Runs the recipes of `docs/leader-election.md`.
+//! Runs the leader election of `docs/recipes.md`.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
-use std::process::Command;
 
 use raftkv_cluster::MemberId;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::harness::{Cluster, KillOnDrop, Node, block_on, command, must_run, stdout_of, wait_for, wait_for_or};
-use crate::pages::root;
+use super::client_files::interpreter;
+use crate::harness::{Cluster, KillOnDrop, Node, block_on, must_run, stdout_of, wait_for, wait_for_or};
 use crate::requirements::require_program;
 
 const LOCK_PATH: &str = "v1/locks/leaders/report";
-
-/// Returns a command that runs an interpreter in `examples/`.
-fn interpreter(program: &str) -> Command {
-    let mut command = command(program);
-    command.current_dir(root().join("examples")).env("PYTHONDONTWRITEBYTECODE", "1");
-    command
-}
 
 /// One instance of a recipe.
 struct Instance {
@@ -32,7 +24,8 @@ impl Instance {
         let log = cluster.root.path().join(name);
         let output = File::create(&log).unwrap();
         let mut command = interpreter(program);
-        command.args([file, name]).args(cluster.nodes.iter().map(Node::endpoint));
+        let endpoints = Vec::from_iter(cluster.nodes.iter().map(Node::endpoint)).join(",");
+        command.args([file, name]).env("RAFTKV_ENDPOINTS", endpoints);
         let process = KillOnDrop(command.stdout(output.try_clone().unwrap()).stderr(output).spawn().unwrap());
         Instance { name, process, log }
     }
@@ -112,28 +105,28 @@ fn javascript_recipe_has_one_leader_through_faults() {
 fn recipes_count_the_deadline_from_sending() {
     const PYTHON: &str = r#"
 import time
-from leader_election import Lease
+from raftkv import Lease
 now = 100
 time.monotonic = lambda: now
-Lease.keep_alive = lambda self: None
+Lease._keep_alive = lambda self: None
 class SlowCluster:
     def request(self, *args, **options):
         global now
         now = 110
-        return 201, {"lease": 1, "ttl_ms": 15000}
-lease = Lease(SlowCluster())
+        return {"lease": 1, "ttl_ms": 15000}
+lease = Lease(SlowCluster(), 15)
 for now in (114.9, 115):
     print(lease.is_valid())"#;
     const JAVASCRIPT: &str = "
-const { Lease } = require('./leader_election.js');
+const { Lease } = require('./raftkv.js');
 let now = 100_000;
 performance.now = () => now;
-Lease.prototype.keepAlive = async () => {};
-async function request() {
+async function request(method, path) {
+  if (path !== 'leases') await new Promise(() => {});
   now = 110_000;
-  return { status: 201, json: { lease: 1, ttl_ms: 15_000 } };
+  return { lease: 1, ttl_ms: 15_000 };
 }
-Lease.grant({ request }).then((lease) => {
+Lease.grant({ request }, 15_000).then((lease) => {
   for (now of [114_900, 115_000]) console.log(String(lease.isValid()));
 });";
     for (program, flag, script) in [("python3", "-c", PYTHON), ("node", "-e", JAVASCRIPT)] {

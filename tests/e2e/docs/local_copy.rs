@@ -1,5 +1,4 @@
-//! Keeps local copies of a prefix with the tutorial's program, `examples/follow.js`, the command
-//! line and the Rust client.
+//! Keeps local copies of a prefix with the client files, the command line and the Rust client.
 
 use std::fs::{self, File};
 use std::process::Command;
@@ -7,18 +6,12 @@ use std::process::Command;
 use raftkv_client::Range;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::harness::{Cluster, DEADLINE, KillOnDrop, Node, agent, block_on, command, raftkv, wait_for, wait_for_or};
-use crate::pages::{code_blocks, read};
-use crate::requirements::{require, require_program, succeeds};
+use super::client_files::interpreter;
+use crate::harness::{Cluster, DEADLINE, KillOnDrop, Node, agent, block_on, raftkv, wait_for, wait_for_or};
+use crate::requirements::require_program;
 
-/// What the tutorial's programs publish after each step of [`follow_through_faults`].
+/// What the client files yield after each step of [`follow_through_faults`].
 const COPIES: [&str; 3] = ["k/a=1 k/b=1", "k/b=2 k/c=2", "k/c=3 k/d=3"];
-
-/// Returns the tutorial's program that has this name in its first line.
-fn program(language: &str, name: &str) -> String {
-    let mut blocks = code_blocks("docs/tutorial.md", language).into_iter();
-    blocks.find(|block| block.lines().next().unwrap().ends_with(name)).expect(name)
-}
 
 /// Sends a write until it has been applied, exactly once.
 fn post(node: &Node, path: &str, id: &str, body: &str) {
@@ -39,12 +32,7 @@ fn follow_through_faults(program: &mut Command, expected: [&str; 3]) {
     let log = cluster.root.path().join("printed");
     let wait_printed = |steps: usize| {
         let printed = || fs::read_to_string(&log).unwrap();
-        let is_expected = |printed: String| {
-            // An idle stream makes the programs publish the same copy again.
-            let mut lines = Vec::from_iter(printed.lines());
-            lines.dedup();
-            lines.join("\n") == expected[..steps].join("\n")
-        };
+        let is_expected = |printed: String| printed.trim_end_matches('\n') == expected[..steps].join("\n");
         wait_for_or(|| format!("step {steps}, after {}", printed()), || is_expected(printed()).then_some(()));
     };
     shift(&cluster.nodes[0], ["k/", "k/a", "k/b"], "1");
@@ -70,17 +58,18 @@ fn follow_through_faults(program: &mut Command, expected: [&str; 3]) {
 #[test]
 fn python_copy_survives_failover_and_compaction() {
     if require_program("python3") {
-        let main = "for keys in follow('k/'): print(*map('='.join, sorted(keys.items())))";
-        follow_through_faults(command("python3").args(["-uc", &(program("python", "follow.py") + main)]), COPIES);
+        let main = "import raftkv
+for keys in raftkv.Client().follow('k/'): print(*(f'{key}={keys[key].decode()}' for key in sorted(keys)))";
+        follow_through_faults(interpreter("python3").args(["-uc", main]), COPIES);
     }
 }
 
 #[test]
 fn js_copy_survives_failover_and_compaction() {
-    if require("Node.js 20.18 or later", succeeds("node --experimental-eventsource -e EventSource")) {
-        let main = "follow('k/', (keys) => console.log(...[...keys].map((pair) => pair.join('=')).sort()));";
-        let arguments = ["--experimental-eventsource", "--no-warnings", "-e", &(read("examples/follow.js") + main)];
-        follow_through_faults(command("node").args(arguments), COPIES);
+    if require_program("node") {
+        let main = "import { Client } from './raftkv.js';
+for await (const keys of new Client().follow('k/')) console.log(...[...keys].map((pair) => pair.join('=')).sort());";
+        follow_through_faults(interpreter("node").args(["--input-type=module", "-e", main]), COPIES);
     }
 }
 

@@ -3,6 +3,7 @@
 
 mod any_order;
 mod claims;
+mod client_files;
 mod examples;
 mod first_run;
 mod leader_election;

@@ -1,4 +1,4 @@
-//! The Rust fixture of `docs/application-tests.md`.
+//! The Rust fixture of `docs/recipes.md`.
 
 use raftkv::{Config, Server};
 use raftkv_client::Client;

@@ -1,4 +1,4 @@
-//! Tests `raftkv --temporary`, and the fixtures of `docs/application-tests.md`.
+//! Tests `raftkv --temporary`, and the fixtures of `docs/recipes.md`.
 
 mod fixture;
 
@@ -19,7 +19,7 @@ use crate::harness::{Cluster, KillOnDrop, command, disk_bytes, free_port, raftkv
 use crate::pages::{code_blocks, root};
 use crate::requirements::{require_program, require_python_module};
 
-const PAGE: &str = "docs/application-tests.md";
+const PAGE: &str = "docs/recipes.md";
 
 /// A process whose stdout has the line of a temporary member.
 struct Temporary {
@@ -273,12 +273,11 @@ fn loopback_peer_port_0_causes_no_warning() {
     }
 }
 
-/// Saves the page's programs in one language under these names, and runs `tests` beside them.
+/// Saves the page's last programs in one language under these names, and runs `tests` beside them.
 fn run_fixture(language: &str, names: &[&str], tests: &mut Command) -> String {
     let (project, tmp) = (TempDir::new().unwrap(), TempDir::new().unwrap());
     let programs = code_blocks(PAGE, language);
-    assert_eq!(programs.len(), names.len());
-    for (name, program) in names.iter().zip(programs) {
+    for (name, program) in names.iter().zip(&programs[programs.len() - names.len()..]) {
         fs::write(project.path().join(name), program).unwrap();
     }
     let mut path = OsString::from(Path::new(env!("CARGO_BIN_EXE_raftkv")).parent().unwrap());

@@ -40,7 +40,7 @@ impl Checkout {
 
     fn with_ports(shell: Shell, ports: BTreeMap<&'static str, String>) -> Self {
         let checkout = Checkout { dir: TempDir::new().unwrap(), shell, ports };
-        for name in ["README.md", "Procfile", "scripts/cluster"] {
+        for name in ["README.md", "Procfile", "examples/raftkv.py", "scripts/cluster"] {
             checkout.add(name, &fs::read_to_string(root().join(name)).unwrap());
         }
         for (name, script) in [("cargo", CARGO), ("raftkv", RAFTKV), ("scp", SCP), ("systemctl", SYSTEMCTL)] {
