@@ -50,7 +50,7 @@ impl Backups {
         let has_new_format = cluster.has_new_format(1)?;
         for (writer, moment) in &self.continuous {
             let reader = if *writer == Version::Old || has_new_format { Version::New } else { Version::Old };
-            let source = format!("{BACKUP_TARGET} --history {cluster_id} --to {}", moment.revision);
+            let source = format!("{BACKUP_TARGET} --timeline {cluster_id} --to {}", moment.revision);
             restores.push((reader, source, moment));
         }
         let manual = self.manual.as_ref().context("no step has taken a backup")?;

@@ -95,7 +95,7 @@ fn rollback_needs_a_choice_until_one_is_deleted() {
     wait_check(node);
     let facts = [&abandoned, &timeline(node), "(127.0.0.1:", "keys        2", "keys        1", "(revision 3)"];
     shell.must_fail("restore backups --data-dir new", 1, &facts);
-    assert_eq!(shell.must_run(&format!("get order --from backups --history {abandoned}")), "abandoned");
+    assert_eq!(shell.must_run(&format!("get order --from backups --timeline {abandoned}")), "abandoned");
     assert_eq!(node.wait_reported(&format!("another timeline, {abandoned}")), Some(0));
     let (_, _, warnings) = shell.run("list-backups backups");
     assert!(warnings.contains("from several timelines"), "{warnings}");

@@ -156,7 +156,7 @@ fn other_repeated_flag_warns_and_keeps_the_last() {
         ("--cluster http://a:1", "--cluster http://b:1"),
         ("--data-dir a", "--data-dir b"),
         ("--last-resort", "--last-resort=false"),
-        // These values form no valid list, and still start a member as in 0.4.
+        // These values form no valid list, so the last one counts.
         ("--join", "--join http://a:1"),
         ("--join http://a:1", "--join false"),
     ] {

@@ -31,7 +31,7 @@ pub struct DeleteBackups {
     url: OsString,
 
     /// The backup timeline to delete, from the first column of `raftkv list-backups`
-    #[arg(long, alias = "history", value_name = "TIMELINE")]
+    #[arg(long, value_name = "TIMELINE")]
     timeline: ClusterTimeline,
 
     #[command(flatten)]

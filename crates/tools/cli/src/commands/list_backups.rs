@@ -70,8 +70,6 @@ fn print(target: &Target, catalog: &Catalog<'_>, out: &mut Printer) -> Result<()
         let span = format!("{} to {}\trevision {} to {}", name.time, end.time, name.revision, end.revision);
         let json = json!({
             "timeline": id,
-            // `history` was the name of `timeline` up to version 0.6. Scripts may still read it.
-            "history": id,
             "from": name.time,
             "to": end.time,
             "from_revision": name.revision,

@@ -227,16 +227,9 @@ impl Translation<'_> {
             let time = match value.text.parse() {
                 // etcd's configuration file has a number of nanoseconds.
                 Ok(nanos) => Duration::from_nanos(nanos),
-                Err(_) => match raftkv_store::duration::parse(&value.text) {
-                    Some(time) => time,
-                    // Version 0.4 started with any value of this flag.
-                    None if flag == "slow-request-threshold" => {
-                        let warning = value.invalid("ignoring it; use a duration like 500ms");
-                        self.notices.push(DeferredLogLine::Warning(warning));
-                        continue;
-                    }
-                    None => return Err(value.invalid("use a duration like 5s")),
-                },
+                Err(_) => {
+                    raftkv_store::duration::parse(&value.text).ok_or_else(|| value.invalid("use a duration like 5s"))?
+                }
             };
             if !time.is_zero() {
                 self.set(flag, format!("{}ms", time.clamp(*range.start(), *range.end()).as_millis()));

@@ -161,7 +161,7 @@ pub struct BackupAccess {
     /// Each new, restored, cloned or rolled-back cluster starts its own timeline. If the backups
     /// have several, this flag is required, except that `revert` and `undo` default to the running
     /// cluster's. A cluster ID is enough if that cluster has only one timeline.
-    #[arg(long, alias = "history", value_name = "TIMELINE")]
+    #[arg(long, value_name = "TIMELINE")]
     timeline: Option<ClusterTimeline>,
 
     // The keys in `identity`. That file may be a pipe, which can be read only once.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use raftkv_base::counted;
-use raftkv_client::{Client, Error, Member, MemberId, MemberVerdict, Status};
+use raftkv_client::{Client, Error, Member, MemberId, Status};
 use tokio::time::sleep;
 
 use crate::error::{CommandError, Result, warn};
@@ -45,18 +45,6 @@ impl Erasure {
         let mut erasure = Erasure { cluster_id: client.cluster_id().await?, ..Erasure::default() };
         erasure.add(client, &members).await;
         let verdict = client.verdict().await?;
-        for MemberVerdict { id, version, .. } in verdict.members {
-            match version.as_deref() {
-                Some(old) if old.starts_with("0.5.") => {
-                    erasure.failures.push(format!("member {id} runs {old}; upgrade it"))
-                }
-                Some(old) if old.starts_with("0.6.") => {
-                    erasure.caveats +=
-                        &format!("; member {id} runs {old} and does not report member.etcd, so check for it");
-                }
-                _ => {}
-            }
-        }
         if !erasure.failures.is_empty() {
             let failures = erasure.failures.join("; ");
             return Err(CommandError::Failed(format!("nothing was compacted or erased: {failures}")));

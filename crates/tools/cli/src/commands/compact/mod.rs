@@ -77,13 +77,10 @@ impl ClientCommand for Compact {
 
 /// Returns the revision of a moment, or `None` if the history begins later.
 async fn revision_at(client: &Client, moment: &MomentArg) -> Result<Option<u64>> {
-    // Omit the moment instead of sending `0s`, which a member of version 0.6 would resolve with its
-    // clock.
-    let at = if moment::is_now(&moment.text) { None } else { Some(moment.text.as_str()) };
     // Any read returns the revision of the moment, so the key is arbitrary.
     let keys_only = true;
     let limit = 1;
-    let page = client.list(&Range::Key(vec![0]), keys_only, at, limit, None).await;
+    let page = client.list(&Range::Key(vec![0]), keys_only, Some(&moment.text), limit, None).await;
     Ok(unless_compacted(page)?.map(|page| page.revision))
 }
 

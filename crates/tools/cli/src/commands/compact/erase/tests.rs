@@ -141,18 +141,3 @@ async fn member_that_cannot_catch_up_fails_its_check() {
     two.listed.health = Some("hung_disk".to_owned());
     assert_fails(erase(&[&one, &two]).await, "member 2 cannot catch up");
 }
-
-/// During a rolling upgrade, the command cannot see everything that an older member keeps.
-#[tokio::test]
-async fn older_member_fails_the_check_or_adds_a_caveat() {
-    let check = async |version: &str| {
-        let [one, _two] = cluster().await;
-        one.bodies.lock().unwrap().get_mut("/v1/verdict").unwrap()["members"][0]["version"] = json!(version);
-        let client = Client::new(&one.listed.client_urls[0]).unwrap();
-        Erasure::check(&client).await.map(|erasure| erasure.caveats).map_err(|error| error.to_string())
-    };
-    let (current, previous, older) = tokio::join!(check(env!("CARGO_PKG_VERSION")), check("0.6.0"), check("0.5.0"));
-    assert_eq!(current.unwrap(), "");
-    assert_eq!(previous.unwrap(), "; member 1 runs 0.6.0 and does not report member.etcd, so check for it");
-    assert_fails(older.map(drop), "nothing was compacted or erased: member 1 runs 0.5.0; upgrade it");
-}
