@@ -16,12 +16,11 @@
 //! *timeline*, as in PostgreSQL. `docs/design/backup/backups.md` has the full design.
 //!
 //! The crate sees the store only through [`raftkv_store::backup`]. The schedule reads only the
-//! log's [`DiskUsage`](raftkv_log::DiskUsage). A restore writes through [`raftkv_log::offline`],
-//! and a disaster recovery also queries the former peers.
+//! log's [`DiskUsage`](raftkv_log::DiskUsage). A restore writes through [`raftkv_log::offline`].
 //!
 //! ```text
 //! writing/   the schedule, its retention and its status
-//! reading/   restore, disaster recovery and inspection
+//! reading/   restore and inspection
 //! listing/   the chains that the files in a target form, and their gaps
 //! storage/   a directory or an S3 prefix
 //! formats/   archive files, encryption, and etcd's database

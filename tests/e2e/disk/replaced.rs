@@ -5,9 +5,11 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use raftkv_backup::restore::{FirstRevision, Survivor, restore};
+use raftkv_backup::restore::{FirstRevision, restore};
 use raftkv_cluster::MemberId;
+use raftkv_log::offline::LockedDir;
 use raftkv_log::{Member, PeerUrl};
+use raftkv_store::Store;
 use raftkv_wal::disk::RealDisk;
 use raftkv_wal::identity::DirectoryIdentity;
 
@@ -244,10 +246,11 @@ fn volume_mounted_during_a_recovery_stays_intact() {
     node.start();
     node.put_with_retries("other", "data");
     node.stop();
-    let survivor = Survivor::open(&node.dir).unwrap();
+    let directory = LockedDir::open(&node.dir).unwrap();
+    let salvaged = directory.salvage::<Store>().unwrap();
     fs::rename(&node.dir, node.dir.with_file_name("underlying")).unwrap();
     mount(&volume, &node.dir);
-    let recovered = survivor.recover(FirstRevision::FromClock);
+    let recovered = directory.recover(&salvaged);
     assert_eq!(checksums(&volume), before);
     assert!(recovered.unwrap_err().to_string().contains("was moved, replaced or remounted"));
 }

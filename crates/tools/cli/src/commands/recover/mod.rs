@@ -1,18 +1,20 @@
 //! `raftkv recover`.
 
+mod survivor;
+
 use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::Args;
-use raftkv_backup::restore::Survivor;
 use raftkv_config::kind::Declare;
 use raftkv_data_dir::member_directory::find_store;
 use raftkv_log::Tls;
 use raftkv_tls::{KeyFiles, Keyring, PeerFiles, PeerNames, SecretSource, TlsSources};
 use tokio::sync::watch;
 
+use self::survivor::Survivor;
 use super::restore::{NewCluster, next_steps};
 use crate::confirm::Confirmation;
 use crate::error::{CommandError, Result, succeed};
@@ -140,8 +142,7 @@ fn explain(survivor: &Survivor) -> io::Result<()> {
     )
 }
 
-/// Describes a member by its ID and its peer addresses. Omits the URL schemes, because the log does
-/// not say whether the members use TLS.
+/// Describes a member by its ID and its peer addresses.
 fn describe(member: &raftkv_log::Member) -> String {
     let urls: Vec<String> = member.urls.iter().map(raftkv_log::PeerUrl::authority).collect();
     format!("member {} at {}", member.id, urls.join(" and "))
