@@ -60,7 +60,7 @@ pub use self::files::timeline_id::TimelineId;
 pub use self::formats::encryption::{Identities, Recipients};
 pub use self::formats::etcd_snapshot;
 pub use self::listing::Listing;
-pub use self::listing::coverage::{Coverage, DamagedFiles, Gap, Span};
+pub use self::listing::coverage::{Coverage, DamagedFiles, Gap, GapReason, Span};
 pub use self::listing::restore_point::RestorePoint;
 pub use self::listing::scan::TargetScan;
 pub use self::reading::catalog::Catalog;

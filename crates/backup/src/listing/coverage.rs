@@ -15,6 +15,7 @@ use crate::{Damage, FLAT_TARGET, FileKind, FileName, Listing, RestorePoint};
 /// has at most this many gaps.
 const GAPS_MAX: usize = 16;
 
+// These two sentences are part of the stored record, so they must not change.
 const FILES_MISSING: &str = "the backup files for this period are missing";
 const MERGED: &str = "several gaps were merged; `raftkv inspect` lists each one";
 
@@ -58,7 +59,45 @@ pub struct Gap {
     pub after: Option<RestorePoint>,
     /// The full backup that has ended the gap, or `None` while the gap is open.
     pub until: Option<RestorePoint>,
-    pub reason: String,
+    pub reason: GapReason,
+}
+
+/// Why there is a gap. The status record stores it as the sentence that operators read.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "String", into = "String")]
+pub enum GapReason {
+    /// Files are missing, and the cause is unknown.
+    FilesMissing,
+    /// The gap stands for several others.
+    Merged,
+    /// Any other cause.
+    Other(String),
+}
+
+impl fmt::Display for GapReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            GapReason::FilesMissing => FILES_MISSING,
+            GapReason::Merged => MERGED,
+            GapReason::Other(why) => why,
+        })
+    }
+}
+
+impl From<String> for GapReason {
+    fn from(stored: String) -> Self {
+        match stored.as_str() {
+            FILES_MISSING => GapReason::FilesMissing,
+            MERGED => GapReason::Merged,
+            _ => GapReason::Other(stored),
+        }
+    }
+}
+
+impl From<GapReason> for String {
+    fn from(reason: GapReason) -> Self {
+        reason.to_string()
+    }
 }
 
 impl Gap {
@@ -78,7 +117,7 @@ impl Gap {
     /// Copies the reason from `known`, an earlier report of this gap, if the current reason says
     /// only that files are missing.
     pub(crate) fn inherit_reason(&mut self, known: &Gap) {
-        if self.reason == FILES_MISSING && known.until == self.until && known.reason != MERGED {
+        if self.reason == GapReason::FilesMissing && known.until == self.until && known.reason != GapReason::Merged {
             self.reason.clone_from(&known.reason);
         }
     }
@@ -96,7 +135,7 @@ impl Gap {
 
         for nth in merged.into_iter().rev() {
             let Gap { after, until, .. } = gaps.remove(nth);
-            gaps[nth - 1] = Gap { after: gaps[nth - 1].after.min(after), until, reason: MERGED.to_owned() };
+            gaps[nth - 1] = Gap { after: gaps[nth - 1].after.min(after), until, reason: GapReason::Merged };
         }
     }
 }
@@ -226,8 +265,8 @@ fn gap_between(listing: &Listing, after: Option<RestorePoint>, until: Option<Res
         && let Some(damage) = run.last.damage()
         && (until.is_none() || point_of(run.first) <= until)
     {
-        return Gap { after, until, reason: format!("{} {damage}", run.first) };
+        return Gap { after, until, reason: GapReason::Other(format!("{} {damage}", run.first)) };
     }
-    let reason = if listing.is_flat() { FLAT_TARGET.to_owned() } else { FILES_MISSING.to_owned() };
+    let reason = if listing.is_flat() { GapReason::Other(FLAT_TARGET.to_owned()) } else { GapReason::FilesMissing };
     Gap { after, until, reason }
 }

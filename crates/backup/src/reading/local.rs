@@ -96,7 +96,7 @@ impl LocalBackup {
 
     /// Returns the state in the full backup.
     pub(crate) fn read(&self) -> Result<State, Error> {
-        restore::read_backup(self.path()).map_err(|error| Error::Unreadable(self.explain(&error)))
+        restore::read_backup(self.path()).map_err(|error| Error::Unreadable(self.explain(error)))
     }
 
     pub(crate) fn warn_of_ignored_archive(&self) {
@@ -158,12 +158,16 @@ impl LocalBackup {
     }
 
     /// Returns the message for an error about this backup, with its URL.
-    pub fn explain(&self, error: &restore::Error) -> String {
+    pub fn explain(&self, mut error: restore::Error) -> String {
         let url = self.url();
         if matches!(error, restore::Error::Wal(WalError::Corrupt { .. })) && etcd_snapshot::is_snapshot(self.path()) {
             return format!("{url} is an etcd snapshot; `raftkv restore` and `raftkv import` can read it");
         }
-        error.to_string().replace(&*self.path().to_string_lossy(), &url.to_string())
+        // The path of a temporary copy means nothing to the operator.
+        if let Some(file) = error.file_mut().filter(|file| *file == self.path()) {
+            file.clone_from(&self.file.url);
+        }
+        error.to_string()
     }
 }
 

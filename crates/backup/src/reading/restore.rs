@@ -63,6 +63,27 @@ pub enum Error {
     Wal(#[from] WalError),
 }
 
+impl Error {
+    /// Returns the path of the file that the error is about, if it names one.
+    pub(crate) fn file_mut(&mut self) -> Option<&mut PathBuf> {
+        match self {
+            Error::Missing(file) | Error::NotAFile(file) | Error::WalSegment(file) => Some(file),
+            Error::Wal(error) | Error::Start(StartError::Wal(error)) => file_of(error),
+            _ => None,
+        }
+    }
+}
+
+fn file_of(error: &mut WalError) -> Option<&mut PathBuf> {
+    match error {
+        WalError::Corrupt { file, .. } | WalError::OtherFormat { file, .. } => Some(file),
+        WalError::Disk(error) => Some(&mut error.path),
+        // The reader of a snapshot's data passes its errors through `io::Read`.
+        WalError::SnapshotData(error) => file_of(error.get_mut()?.downcast_mut()?),
+        _ => None,
+    }
+}
+
 /// Describes the content of a store for the operator.
 pub fn summarize(state: &State) -> String {
     let keys = counted(state.len(), "key");

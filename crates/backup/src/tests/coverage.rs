@@ -13,7 +13,7 @@ fn point(minute: u64) -> RestorePoint {
 /// The minute 0 stands for an unknown start, or for an open end.
 fn gap(after: u64, until: u64) -> Gap {
     let known = |minute| (minute > 0).then(|| point(minute));
-    Gap { after: known(after), until: known(until), reason: "a test".to_owned() }
+    Gap { after: known(after), until: known(until), reason: "a test".to_owned().into() }
 }
 
 fn minutes_of_spans(spans: &[Span]) -> Vec<(u64, u64)> {
@@ -171,7 +171,7 @@ async fn check_keeps_the_reason_of_a_known_gap() {
     }
     let mut record = record_with(&[gap(0, 30)]);
     record.apply_check(&record.clone(), Coverage::of(&files.listing().await, None));
-    assert_eq!(Vec::from_iter(record.gaps.iter().map(|gap| gap.reason == "a test")), [false, true]);
+    assert_eq!(Vec::from_iter(record.gaps.iter().map(|gap| gap.reason.to_string() == "a test")), [false, true]);
 }
 
 #[test]

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use super::retention::BackupReceipt;
 use crate::listing::timeline::{Head, Timeline, Timelines, WriterTokens};
-use crate::{Checksum, ClusterTimeline, Coverage, DamagedFiles, FileName, Gap, RestorePoint, Span};
+use crate::{Checksum, ClusterTimeline, Coverage, DamagedFiles, FileName, Gap, GapReason, RestorePoint, Span};
 
 /// The record names at most this many damaged files, other timelines and other clusters.
 const NAMED_MAX: usize = 8;
@@ -194,7 +194,7 @@ impl StatusRecord {
     pub(crate) fn open_gap(&mut self, after: Option<RestorePoint>, reason: &str) -> bool {
         let is_new = self.last.is_some() && !self.has_open_gap();
         if is_new {
-            self.gaps.push(Gap { after, until: None, reason: reason.to_owned() });
+            self.gaps.push(Gap { after, until: None, reason: GapReason::Other(reason.to_owned()) });
             Gap::limit(&mut self.gaps);
         }
         is_new

@@ -108,7 +108,7 @@ async fn inspect_backup(
     backup: &LocalBackup,
     replay: impl AsyncFnOnce(&mut State) -> Result<(), Error>,
 ) -> Result<InspectionReport, Error> {
-    let mut findings = inspect(backup.path()).map_err(|error| Error::Unreadable(backup.explain(&error)))?;
+    let mut findings = inspect(backup.path()).map_err(|error| Error::Unreadable(backup.explain(error)))?;
     if !findings.is_corrupt
         && let Some(state) = &mut findings.state
     {

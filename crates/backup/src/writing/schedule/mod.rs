@@ -177,9 +177,16 @@ pub async fn run_without_schedule(source: BackupSource) {
 }
 
 async fn lead_without_schedule(source: &BackupSource, term: u64) {
+    // Only the leader changes the record, so one report lasts for the term.
+    let mut has_reported = false;
     loop {
-        if let Err(error) = report_missing_target(source, term).await {
-            debug!(%error, "cannot report to the cluster that this leader has no --backup-to; retrying");
+        if !has_reported {
+            match report_missing_target(source, term).await {
+                Ok(is_reported) => has_reported = is_reported,
+                Err(error) => {
+                    debug!(%error, "cannot report to the cluster that this leader has no --backup-to; retrying")
+                }
+            }
         }
         sleep(JOURNAL_CHECK_INTERVAL).await;
 
@@ -206,19 +213,18 @@ async fn lead_without_schedule(source: &BackupSource, term: u64) {
 }
 
 /// Records a failure if the cluster has backups, so that the members with a schedule show it.
-async fn report_missing_target(source: &BackupSource, term: u64) -> Result<(), ServiceError> {
+/// Returns whether it has recorded one.
+async fn report_missing_target(source: &BackupSource, term: u64) -> Result<bool, ServiceError> {
     let has_backups = source.read_settings(|settings| settings.value(BACKUP_TO)) == Some(1);
     if !has_backups || !source.leads(term).await? {
-        return Ok(());
+        return Ok(false);
     }
     let member = source.member();
     let message = format!("member {member} is the leader, but has no --backup-to; set that flag on all voters");
     let mut record = StatusRecord::parse(&source.record());
-    if record.error.as_ref().is_some_and(|error| error.message == message) {
-        return Ok(());
-    }
     record.error = Some(FailedAttempt { time: source.now(), member, message });
-    source.replicate(term, &record.to_json(), JournalChange::None).await
+    source.replicate(term, &record.to_json(), JournalChange::None).await?;
+    Ok(true)
 }
 
 /// Returns a timer whose first tick is immediate.

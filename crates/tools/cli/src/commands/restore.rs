@@ -175,7 +175,7 @@ impl Restore {
             if has_only_etcd_data {
                 // Verify the file first. `restore_backup` would mark etcd's directory as an
                 // unfinished restore even if the file is missing or corrupt.
-                restore::verify_backup(source.path()).map_err(|error| CommandError::Failed(source.explain(&error)))?;
+                restore::verify_backup(source.path()).map_err(|error| CommandError::Failed(source.explain(error)))?;
             }
             self.restore_backup(&chain, &target, own)?
         };
@@ -294,7 +294,7 @@ impl Restore {
     /// Restores a backup of raftkv with its archive files, and returns a summary.
     fn restore_backup(&self, chain: &LocalChain, target: &Path, own: Member) -> Result<String> {
         let source = &chain.backup;
-        let failed = |error: restore::Error| CommandError::Failed(source.explain(&error));
+        let failed = |error: restore::Error| CommandError::Failed(source.explain(error));
         let replay = |state: &mut State| {
             chain.replay(state)?;
             warn(restore::describe_reached(state));
