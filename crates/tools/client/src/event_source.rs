@@ -3,6 +3,7 @@
 //! The member sends server-sent events. Each *message* consists of lines such as `event: put`,
 //! `id: …` and `data: …`. After a failover, the next member continues after the last ID.
 
+use std::future::pending;
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -19,6 +20,9 @@ use crate::retry::FailedAttempts;
 
 /// A stream that is silent for this long is dead: the server sends progress events every 10 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(25);
+/// While its member is silent, a watch checks at this interval whether that member responds.
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 
 /// Where a watch starts, until it has an event ID.
@@ -27,6 +31,8 @@ pub(crate) enum WatchStart {
     NextChange,
     Revision(u64),
     CurrentKeys,
+    /// The current keys, even with an event ID.
+    AlwaysCurrentKeys,
 }
 
 /// The messages of a watch, in order, without gaps or duplicates.
@@ -59,7 +65,7 @@ impl EventSource {
             received: BytesMut::new(),
             scanned: 0,
         };
-        source.stream().await?;
+        source.ensure_open().await?;
         Ok(source)
     }
 
@@ -68,7 +74,12 @@ impl EventSource {
         self.client = client.clone();
         self.attempts = client.attempts();
         self.fail_over().await;
-        self.stream().await.map(drop)
+        self.ensure_open().await
+    }
+
+    /// Returns the last part of the latest event ID, which is `REVISION.N.CLUSTER`.
+    pub fn cluster_id(&self) -> Option<&str> {
+        self.last_event_id.as_deref()?.splitn(3, '.').nth(2)
     }
 
     /// Waits for the next message. This method is cancel safe.
@@ -79,7 +90,15 @@ impl EventSource {
                     return Ok(message);
                 }
             }
-            match timeout(IDLE_TIMEOUT, self.stream().await?.frame()).await {
+            self.ensure_open().await?;
+            let stream = self.stream.as_mut().expect("it was just opened");
+            let frame = tokio::select! {
+                biased;
+                frame = stream.frame() => Ok(frame),
+                () = sleep(IDLE_TIMEOUT) => Err(IDLE_TIMEOUT),
+                time = until_hung(&self.client, self.endpoint, PROBE_TIMEOUT) => Err(time),
+            };
+            match frame {
                 Ok(Some(Ok(frame))) => {
                     if let Some(data) = frame.data_ref() {
                         self.received.extend_from_slice(data);
@@ -87,8 +106,8 @@ impl EventSource {
                 }
                 // The stream has failed or has ended. The next attempt finds out why.
                 Ok(Some(Err(_)) | None) => self.fail_over().await,
-                Err(_elapsed) => {
-                    let error = self.silence(IDLE_TIMEOUT);
+                Err(time) => {
+                    let error = self.silence(time);
                     self.attempts.record_failure(&error);
                     self.client.report_outage(&self.attempts, &error);
                     self.fail_over().await;
@@ -97,15 +116,15 @@ impl EventSource {
         }
     }
 
-    /// Returns the open stream. Without one, it tries the members in turn.
-    async fn stream(&mut self) -> Result<&mut Incoming, Error> {
+    /// Tries the members in turn until a stream is open.
+    async fn ensure_open(&mut self) -> Result<(), Error> {
         while self.stream.is_none() {
             match self.connect().await? {
                 Some(stream) => self.stream = Some(stream),
                 None => self.fail_over().await,
             }
         }
-        Ok(self.stream.as_mut().expect("the loop has opened it"))
+        Ok(())
     }
 
     async fn fail_over(&mut self) {
@@ -147,14 +166,20 @@ impl EventSource {
         let request = match self.start {
             WatchStart::NextChange => request,
             WatchStart::Revision(revision) => request.parameter("revision", &revision.to_string()),
-            WatchStart::CurrentKeys => request.parameter("initial", "true"),
+            WatchStart::CurrentKeys | WatchStart::AlwaysCurrentKeys => request.parameter("initial", "true"),
         };
-        let request = request.optional("last_event_id", self.last_event_id.as_deref());
+        let resumes = !matches!(self.start, WatchStart::AlwaysCurrentKeys);
+        let request = request.optional("last_event_id", self.last_event_id.as_deref().filter(|_| resumes));
         let connect_by = Instant::now() + self.attempts.connect_timeout;
         // The connect timeout grows with each round, so the watch also reaches slow members.
         let limit = self.client.current_timeout().max(self.attempts.connect_timeout).min(IDLE_TIMEOUT);
-        let opened = timeout(limit, self.client.open(self.endpoint, &request, connect_by)).await;
-        Ok(opened.map_err(|_| self.silence(limit))??)
+        let probe_timeout = PROBE_TIMEOUT.max(self.attempts.connect_timeout);
+        tokio::select! {
+            biased;
+            opened = self.client.open(self.endpoint, &request, connect_by) => Ok(opened?),
+            () = sleep(limit) => Err(self.silence(limit)),
+            time = until_hung(&self.client, self.endpoint, probe_timeout) => Err(self.silence(time)),
+        }
     }
 
     fn silence(&self, time: Duration) -> Error {
@@ -183,5 +208,21 @@ impl EventSource {
         }
         let parsed = WatchMessage::parse(field("event").unwrap_or_default(), field("data").unwrap_or_default());
         parsed.map_err(|error| Error::unexpected(&error.to_string()))
+    }
+}
+
+/// Waits until a member leaves a request for `/livez` unanswered for `limit`, and returns `limit`.
+/// With a single endpoint, it waits forever, because there is no other member to move to.
+async fn until_hung(client: &Client, endpoint: usize, limit: Duration) -> Duration {
+    if client.endpoints().len() == 1 {
+        return pending().await;
+    }
+    loop {
+        sleep(PROBE_INTERVAL).await;
+        // An error shows no hang. For example, the member may have no room for another connection.
+        let client = client.clone().timeout(IDLE_TIMEOUT);
+        if timeout(limit, client.send_to(endpoint, ClientRequest::new(Method::GET, "/livez"))).await.is_err() {
+            return limit;
+        }
     }
 }

@@ -8,7 +8,8 @@ use crate::error::{Error, Reason};
 use crate::event_source::{EventSource, WatchStart};
 use crate::http::Client;
 
-/// The changes to a range, in order. If its member fails, a watch resumes on another one.
+/// The changes to a range, in order. If its member fails, or hangs for 4 s, a watch resumes on
+/// another one.
 #[derive(Debug)]
 pub struct Watch {
     source: EventSource,
@@ -74,6 +75,19 @@ impl Client {
         let source = EventSource::open(self, range, WatchStart::CurrentKeys).await?;
         Ok(Watch { source, pending: None, keys: Some(BTreeSet::new()) })
     }
+
+    /// Like [`Client::watch_initial`], but starts over after each lost connection.
+    ///
+    /// The copy is then also repaired if the disks of all members were rolled back. Such a cluster
+    /// keeps its ID and reuses its revisions, so a resumed watch would miss changes.
+    ///
+    /// # Errors
+    ///
+    /// Fails as [`Watch::next`] does.
+    pub async fn watch_relisting(&self, range: Range) -> Result<Watch, Error> {
+        let source = EventSource::open(self, range, WatchStart::AlwaysCurrentKeys).await?;
+        Ok(Watch { source, pending: None, keys: Some(BTreeSet::new()) })
+    }
 }
 
 impl Watch {
@@ -96,6 +110,11 @@ impl Watch {
                 return Ok(update);
             }
         }
+    }
+
+    /// Returns the ID of the cluster that has sent the latest update, as [`Client::cluster_id`] does.
+    pub fn cluster_id(&self) -> Option<&str> {
+        self.source.cluster_id()
     }
 
     /// Continues with another client of the same cluster, without losing a change. Use it after
