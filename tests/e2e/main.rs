@@ -13,6 +13,7 @@ mod disk;
 mod docs;
 mod embedding;
 mod etcd;
+mod files;
 mod formats;
 mod http;
 mod integrity;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use raftkv_base::typed_path;
-use raftkv_client::{Client, MemberId};
+use raftkv_client::{Client, Error, MemberId, Update, Watch};
 use raftkv_config::kind::Declare;
 use raftkv_config::values::duration;
 
@@ -132,6 +132,20 @@ impl<R: ClientCommand> RemoteCommand<R> {
         let flushed = out.flush();
         sent?;
         flushed
+    }
+}
+
+/// Waits for the next update. A watch may outlive its secret or its certificates, so it reads their
+/// files again after a failed handshake. A second failure in a row is final.
+pub async fn next_update(watch: &mut Watch, client: &Client, security: Option<&Security>) -> Result<Update> {
+    loop {
+        match (watch.next().await, security) {
+            (Err(error @ Error::Handshake(..)), Some(security)) => {
+                warn(format_args!("{error}; reloading the secret and the certificates"));
+                watch.reconnect(&reload(client, security)?).await?;
+            }
+            (update, _) => return Ok(update?),
+        }
     }
 }
 

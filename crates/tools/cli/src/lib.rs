@@ -9,6 +9,7 @@ mod demo;
 mod endpoints;
 mod error;
 mod etcd;
+mod files;
 mod habits;
 mod help;
 mod keys;

@@ -63,6 +63,17 @@ impl ProcessGroup {
         }
     }
 
+    /// Like [`Self::wait`], but keeps the group in `running` meanwhile, where a caller that cancels
+    /// the wait finds it. The remaining processes live on, because the command may have started a
+    /// background service.
+    pub async fn wait_and_release(self, running: &mut Option<Self>) -> io::Result<u8> {
+        let code = running.insert(self).wait().await;
+        if let Some(group) = running.take() {
+            group.release();
+        }
+        code
+    }
+
     /// Waits until all processes have exited, or for `grace`.
     pub async fn wait_empty(&self, grace: Duration) {
         let deadline = Instant::now() + grace;

@@ -1,11 +1,19 @@
 //! `raftkv export`.
 
+use std::fs;
+use std::path::{Path, PathBuf};
+
 use clap::{Args, ValueEnum};
+use raftkv_base::counted;
 use raftkv_client::{Client, ListEntry, Range};
+use serde_json::json;
 
 use super::export_etcd::EtcdExport;
 use super::private_output::make_stdout_private;
 use super::{ClientCommand, CommandError, OutputFormat, Printer, Result};
+use crate::files::names::{Tree, warn_skipped};
+use crate::files::write::Mode;
+use crate::files::{self, Keys, Value};
 use crate::keys::KeySelection;
 use crate::source;
 use crate::source::json_lines::LineEncoder;
@@ -23,9 +31,10 @@ Examples:
   raftkv export config/ --prefix --at 1h > config.jsonl
   raftkv export config/ --prefix --at 2026-03-06T17:00:00Z \\
     --from s3://backups/prod
+  raftkv export web/ --prefix --files config
   raftkv export --format etcd --file back.db";
 
-/// Print keys and values as JSON lines, or write a snapshot for etcd
+/// Print keys and values as JSON lines, or write files or a snapshot for etcd
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Export {
@@ -39,6 +48,15 @@ pub struct Export {
     /// Write JSON lines, or a snapshot for `etcdutl snapshot restore`
     #[arg(long, value_name = "FORMAT", default_value = "json")]
     format: ExportFormat,
+
+    /// Create this directory, with a file for each key under the prefix
+    ///
+    /// A key whose name cannot be a path is skipped, and the exit code is 1.
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["format", "EtcdExport"])]
+    files: Option<PathBuf>,
+
+    #[command(flatten)]
+    mode: Mode,
 
     #[command(flatten)]
     etcd: EtcdExport,
@@ -55,11 +73,14 @@ enum ExportFormat {
 
 impl ClientCommand for Export {
     fn default_output(&self) -> OutputFormat {
-        OutputFormat::Json
+        if self.files.is_some() { OutputFormat::Plain } else { OutputFormat::Json }
     }
 
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let ranges = self.keys.ranges()?;
+        if let Some(directory) = &self.files {
+            return self.write_files(client, &ranges, directory, out).await;
+        }
         match self.format {
             // `self.etcd` has its default value only if none of the flags for `--format etcd` is
             // set.
@@ -78,6 +99,40 @@ impl ClientCommand for Export {
 }
 
 impl Export {
+    async fn write_files(&self, client: &Client, ranges: &[Range], directory: &Path, out: &mut Printer) -> Result<()> {
+        let prefix = files::prefix(ranges)?;
+        let name = directory.display();
+        let is_empty = fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_none());
+        if directory.is_symlink() || (directory.exists() && !is_empty) {
+            return Err(CommandError::File(format!("{name} exists; choose a new directory")));
+        }
+        let source = self.source.read(client, self.at.as_ref(), ranges).await?.reject_incomplete()?;
+        // An import of the directory with --delete would delete the keys that the source lacks.
+        if !source.scope.ranges().iter().any(|covered| includes(covered, &ranges[0])) {
+            return Err(CommandError::failed("the source does not cover the whole prefix; select a longer one"));
+        }
+        if source.entries.is_empty() {
+            return self.source.check_empty(client, self.at.as_ref(), ranges, 1).await;
+        }
+
+        let mut keys = Keys::new();
+        for ListEntry { key, value, create_revision, .. } in source.entries {
+            keys.insert(key[prefix.len()..].to_vec(), Value { bytes: value.into(), create_revision });
+        }
+        let mut tree = Tree::new(&keys);
+        let written = files::write::export(directory, &mut tree, self.mode);
+        written.map_err(|error| CommandError::File(format!("cannot create {name}: {error}")))?;
+        for (name, why) in &tree.skipped {
+            warn_skipped(prefix, name, *why);
+        }
+        let json = json!({ "files": tree.files.len(), "skipped": tree.skipped.len(), "revision": source.revision });
+        out.result(&json, &format!("{name}: {}", counted(tree.files.len(), "file")))?;
+        match tree.skipped.len() {
+            0 => Ok(()),
+            keys => Err(CommandError::Failed(format!("{name} lacks {}; export them as JSON", counted(keys, "key")))),
+        }
+    }
+
     async fn print_keys(&self, client: &Client, ranges: Vec<Range>, out: &mut Printer) -> Result<()> {
         make_stdout_private();
         let at = self.at.as_ref();

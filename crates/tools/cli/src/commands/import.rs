@@ -1,15 +1,16 @@
 //! `raftkv import`.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use raftkv_client::{Client, Range};
 
 use super::{ClientCommand, CommandError, Printer, Result};
 use crate::error::warn;
-use crate::keys;
-use crate::reconcile::{Reconcile, ReconcileOptions};
-use crate::source::{BackupAccess, Completeness};
+use crate::reconcile::{Guarantee, Reconcile, ReconcileOptions};
+use crate::source::{BackupAccess, Completeness, Contents};
+use crate::{files, keys};
 
 const EXAMPLES: &str = "\
 The cluster at --endpoints receives the keys that differ from the source. Up to 2,000 keys and 4 MB change atomically.
@@ -21,22 +22,34 @@ cluster has keys that a complete source lacks.
 Keys get new versions and revisions, so the clients of the source must list their keys again. Leases, users and roles
 are not copied. To replace etcd with an exact copy, use `raftkv restore` instead.
 
+With --files, each key is the prefix and a file's path in DIR. The change is one revision, or nothing is written.
+
 Examples:
+  raftkv import --files config/ --prefix web/ --delete --yes
   raftkv import config.jsonl --dry-run
   raftkv import snapshot.db --prefix /registry/ --delete
   raftkv export config/ --prefix --endpoints old1 |
     raftkv import - --endpoints new1";
 
-/// Copy the keys from an export, a backup or an etcd snapshot
+/// Copy the keys from an export, a directory, a backup or an etcd snapshot
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Import {
     /// A file, backups as for `raftkv restore`, or - for stdin
     ///
     /// A file is the output of `raftkv export`, a backup, or an etcd snapshot.
-    source: OsString,
+    #[arg(required_unless_present = "files")]
+    source: Option<OsString>,
 
-    /// Copy only keys with this prefix
+    /// Import each file in this directory as a key under --prefix, except for .git
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["source", "allow_incomplete"])]
+    files: Option<PathBuf>,
+
+    /// With --files, use several revisions for a change of more than 2,000 keys or 4 MB
+    #[arg(long, requires = "files", conflicts_with = "source")]
+    allow_non_atomic: bool,
+
+    /// Copy only keys with this prefix. With --files, the prefix for the keys, which must end in /
     #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
     prefix: Option<String>,
 
@@ -56,16 +69,45 @@ pub struct Import {
 
 impl ClientCommand for Import {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
-        let name = self.source.to_string_lossy();
+        let ranges = [Range::Prefix(self.prefix.clone().unwrap_or_default().into_bytes())];
+        let (source, guarantee) = match (&self.files, &self.source) {
+            (Some(directory), _) => {
+                (read_files(directory, &ranges)?, Guarantee::WholeRange { allows_split: self.allow_non_atomic })
+            }
+            (None, Some(url)) => (self.read_keys(url, &ranges).await?, Guarantee::EachKey),
+            (None, None) => unreachable!("clap requires one of them"),
+        };
+        let reconcile = Reconcile {
+            client,
+            ranges: &ranges,
+            source: &source,
+            deletes: self.delete,
+            guarantee,
+            saved: None,
+            options: &self.options,
+        };
+        // A dry run ends here.
+        let plan = reconcile.plan(out).await.map_err(|error| keys::suggest_narrowing(error, self.prefix.as_deref()))?;
+        let Some(plan) = plan else { return Ok(()) };
+        reconcile.check_permissions(out, &plan).await?;
+        if plan.counts.deleted > 0 {
+            reconcile.confirm(&plan)?;
+        }
+        reconcile.apply(out, plan).await
+    }
+}
+
+impl Import {
+    async fn read_keys(&self, url: &OsStr, ranges: &[Range]) -> Result<Contents> {
+        let name = url.to_string_lossy();
         if name.starts_with("http://") || name.starts_with("https://") {
             return Err(CommandError::usage(
                 "the source is the URL of a server, but import reads only files. Create one with `etcdctl snapshot \
                  save FILE` or `raftkv export > FILE`",
             ));
         }
-        let ranges = [Range::Prefix(self.prefix.clone().unwrap_or_default().into_bytes())];
-        let source = &self.access.read(&self.source, None, &ranges).await?;
-        self.completeness.check(source)?;
+        let source = self.access.read(url, None, ranges).await?;
+        self.completeness.check(&source)?;
         if source.entries.is_empty() && !self.delete {
             return Err(CommandError::failed("no key matches in the source; check the source and --prefix"));
         } else if source.entries.is_empty() {
@@ -84,16 +126,17 @@ impl ClientCommand for Import {
                  revisions, so resumed watches would silently miss changes",
             );
         }
-
-        let reconcile =
-            Reconcile { client, ranges: &ranges, source, deletes: self.delete, saved: None, options: &self.options };
-        // A dry run ends here.
-        let plan = reconcile.plan(out).await.map_err(|error| keys::suggest_narrowing(error, self.prefix.as_deref()))?;
-        let Some(plan) = plan else { return Ok(()) };
-        reconcile.check_permissions(out, &plan).await?;
-        if plan.counts.deleted > 0 {
-            reconcile.confirm(&plan)?;
-        }
-        reconcile.apply(out, plan).await
+        Ok(source)
     }
+}
+
+fn read_files(directory: &Path, ranges: &[Range]) -> Result<Contents> {
+    let source = files::read::read(directory, files::prefix(ranges)?)?;
+    if source.entries.is_empty() {
+        return Err(CommandError::Failed(format!(
+            "nothing was written, because {} has no files; check the checkout, or use `raftkv del` to delete all keys",
+            directory.display()
+        )));
+    }
+    Ok(source)
 }

@@ -43,6 +43,7 @@ mod unmark;
 mod user;
 mod verify;
 mod watch;
+mod watch_files;
 
 use clap::Subcommand;
 

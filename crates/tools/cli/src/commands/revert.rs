@@ -7,7 +7,7 @@ use raftkv_store::Moment;
 use super::{ClientCommand, CommandError, Printer, Result};
 use crate::error::warn;
 use crate::keys::KeySelection;
-use crate::reconcile::{Reconcile, ReconcileOptions};
+use crate::reconcile::{Guarantee, Reconcile, ReconcileOptions};
 use crate::source::saved::SavedSource;
 use crate::source::{Completeness, Contents, MomentArg, SourceArgs};
 
@@ -80,6 +80,7 @@ impl ClientCommand for Revert {
             ranges: &ranges,
             source: &source,
             deletes: true,
+            guarantee: Guarantee::EachKey,
             saved: self.source.from.is_none().then_some(&saved),
             options: &self.options,
         };

@@ -10,15 +10,16 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use clap::Args;
-use raftkv_client::{Client, Error, Event, Update};
+use raftkv_client::{Client, Event};
 use rustix::process::Signal;
 use tokio::io::Interest;
 use tokio::net::unix::pipe::Sender;
 use tokio::task::spawn_blocking;
 
 use super::lock::forwarded_signals;
+use super::watch_files::{KeySource, WatchFiles};
 use super::{ClientCommand, CommandError, Printer, Result};
-use crate::client::reload;
+use crate::client::next_update;
 use crate::error::warn;
 use crate::keys::{self, OneKey};
 use crate::process_group::ProcessGroup;
@@ -29,9 +30,13 @@ COMMAND runs once for each change, in order. It gets the new value on stdin, and
 delete), RAFTKV_EVENT_KEY and RAFTKV_EVENT_REVISION. If it fails, the watch prints a warning and continues. It cannot
 read from the terminal. A signal that stops the watch also goes to a running command, which is killed after 10s.
 
+With --files, COMMAND instead runs after the first copy and after each later one, and is retried if it fails. It gets
+only RAFTKV_EVENT_REVISION. DIR does not change while it runs, and the changes of that time become one copy.
+
 Examples:
   raftkv watch config/db
   raftkv watch config/ --prefix --initial
+  raftkv watch web/ --prefix --files /etc/web/config -- nginx -s reload
   raftkv watch config/nginx --initial -- \\
     sh -c '[ $RAFTKV_EVENT = put ] && cat > nginx.conf && nginx -s reload'";
 
@@ -60,6 +65,9 @@ pub struct Watch {
     #[arg(last = true)]
     command: Vec<OsString>,
 
+    #[command(flatten)]
+    directory: WatchFiles,
+
     #[arg(skip)]
     security: Option<Security>,
 }
@@ -73,7 +81,7 @@ impl ClientCommand for Watch {
 
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let mut running = None;
-        if self.command.is_empty() {
+        if self.command.is_empty() && self.directory.files.is_none() {
             return tokio::select! {
                 outcome = self.follow(client, out, &mut running) => outcome,
                 () = reader_gone() => Ok(()),
@@ -111,20 +119,6 @@ async fn reader_gone() {
     pending().await
 }
 
-/// Waits for the next update. A watch may outlive its secret or its certificates, so it reads their
-/// files again after a failed handshake. A second failure in a row is final.
-async fn next(watch: &mut raftkv_client::Watch, client: &Client, security: Option<&Security>) -> Result<Update> {
-    loop {
-        match (watch.next().await, security) {
-            (Err(error @ Error::Handshake(..)), Some(security)) => {
-                warn(format_args!("{error}; reloading the secret and the certificates"));
-                watch.reconnect(&reload(client, security)?).await?;
-            }
-            (update, _) => return Ok(update?),
-        }
-    }
-}
-
 /// Terminates this process with a signal that it has caught.
 ///
 /// systemd counts death by the signal as a clean stop, but a nonzero exit code as a failure.
@@ -139,6 +133,10 @@ impl Watch {
     /// Handles events until an error. `running` holds the user's command while it runs.
     async fn follow(self, client: &Client, out: &mut Printer, running: &mut Option<ProcessGroup>) -> Result<()> {
         let range = self.key.range();
+        if let Some(directory) = &self.directory.files {
+            let source = KeySource { client, security: self.security.as_ref(), range };
+            return self.directory.run(directory, source, &self.command, running).await;
+        }
         let mut watch = if self.initial {
             // Start with an ordinary read, because a watch retries forever. If the cluster is
             // unavailable, a script that needs the current keys must get an error after --timeout.
@@ -150,7 +148,7 @@ impl Watch {
         keys::warn_if_prefix(client, &range).await;
         let mut is_first = true;
         loop {
-            let update = next(&mut watch, client, self.security.as_ref()).await?;
+            let update = next_update(&mut watch, client, self.security.as_ref()).await?;
             if update.is_reset && !is_first {
                 warn(format_args!(
                     "the watch cannot resume, and may have missed changes; reporting all watched keys again as of \
@@ -186,11 +184,7 @@ async fn run(program: &OsStr, arguments: &[OsString], event: &Event, running: &m
     let value = event.put.as_ref().map(|put| put.value.clone()).unwrap_or_default();
     // The command need not read the value, so a failed write is ignored.
     let written = spawn_blocking(move || stdin.write_all(&value));
-    let (_, code) = tokio::join!(written, running.insert(group).wait());
-    // Let the remaining processes live, because the command may have started a background service.
-    if let Some(group) = running.take() {
-        group.release();
-    }
+    let (_, code) = tokio::join!(written, group.wait_and_release(running));
     let code = code.map_err(failed)?;
     if code != 0 {
         warn(format_args!(

@@ -7,14 +7,19 @@ use raftkv_store::undo::Difference;
 
 use crate::source::{self, Contents};
 
-/// Returns the differences in key order, and the cluster's revision.
-pub async fn compare<'s>(
-    client: &Client,
-    ranges: &[Range],
-    source: &'s Contents,
-) -> Result<(Vec<Difference<'s>>, u64), Error> {
+/// The cluster at one revision, compared with a source.
+pub struct Comparison<'s> {
+    /// In key order.
+    pub differences: Vec<Difference<'s>>,
+    /// The keys that have their wanted value, each with the revision of its last write.
+    pub equal: Vec<(&'s [u8], u64)>,
+    pub revision: u64,
+}
+
+pub async fn compare<'s>(client: &Client, ranges: &[Range], source: &'s Contents) -> Result<Comparison<'s>, Error> {
     let mut wanted = source.entries.iter().peekable();
     let mut differences = Vec::new();
+    let mut equal = Vec::new();
     let missing = |entry| Difference { wanted: Some(entry), found: None };
     let progress = source::read_progress();
     let compare_page = |page: Vec<ListEntry>| {
@@ -24,7 +29,9 @@ pub async fn compare<'s>(
                 differences.push(missing(entry));
             }
             let same_key = wanted.next_if(|entry| entry.key == found.key);
-            if !same_key.is_some_and(|entry| is_equal(source, entry, &found)) {
+            if let Some(entry) = same_key.filter(|entry| is_equal(source, entry, &found)) {
+                equal.push((&entry.key[..], found.mod_revision));
+            } else {
                 differences.push(Difference { wanted: same_key, found: Some(Cow::Owned(found)) });
             }
         }
@@ -32,7 +39,7 @@ pub async fn compare<'s>(
     };
     let revision = source::list(client, None, ranges, compare_page).await?;
     differences.extend(wanted.map(missing));
-    Ok((differences, revision))
+    Ok(Comparison { differences, equal, revision })
 }
 
 /// Returns whether a key has the wanted value, and expires if and only if it should. Lease IDs and

@@ -19,7 +19,7 @@ use raftkv_base::counted;
 use raftkv_client::{Client, Error, Op, OpPut, Range};
 use raftkv_store::undo::{Counts, Difference, Leased, VALUE_PIECES_MAX};
 
-use self::difference::compare;
+use self::difference::{Comparison, compare};
 use self::report::Summary;
 use self::transactions::{
     Limits, Writer, check_quota, check_reversible, find_forbidden, interrupted, operation, warn_unless_atomic,
@@ -108,6 +108,16 @@ fn is_name_of(name: &str, key: &[u8]) -> bool {
     name.as_bytes() == key || (name.contains('\\') && name == escape_line(key))
 }
 
+/// What a command promises if other clients read or write while it runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Guarantee {
+    /// No write replaces a value that the comparison has not seen.
+    EachKey,
+    /// The only range, a prefix, becomes equal to the source in one revision, or nothing is written.
+    /// With `allows_split`, a change that exceeds one transaction gets the guarantee `EachKey`.
+    WholeRange { allows_split: bool },
+}
+
 /// What a command wants the cluster to contain.
 pub struct Reconcile<'a> {
     pub client: &'a Client,
@@ -117,6 +127,7 @@ pub struct Reconcile<'a> {
     pub source: &'a Contents,
     /// Whether keys that the source lacks are deleted, where it is complete.
     pub deletes: bool,
+    pub guarantee: Guarantee,
     /// The file for the source, if that is the cluster's own history.
     pub saved: Option<&'a SavedSource>,
     pub options: &'a ReconcileOptions,
@@ -134,6 +145,8 @@ struct Differences<'a> {
     unproven: Vec<Difference<'a>>,
     /// Keys that `--exclude` names.
     excluded: Vec<Difference<'a>>,
+    /// Keys that have their wanted value, each with the revision of its last write.
+    equal: Vec<(&'a [u8], u64)>,
     /// The cluster's revision at the comparison.
     revision: u64,
 }
@@ -183,6 +196,13 @@ impl<'a> Reconcile<'a> {
 
         let transactions = limits.batches(&found.writes).len();
         let is_atomic = transactions <= 1;
+        if !is_atomic && self.guarantee == (Guarantee::WholeRange { allows_split: false }) {
+            return Err(CommandError::Failed(format!(
+                "nothing was written, because the change needs {transactions} revisions; one holds up to {} keys and \
+                 4 MB. Import smaller changes, or add --allow-non-atomic if readers may see a part of this one",
+                limits.keys_max
+            )));
+        }
         warn_unless_atomic(transactions);
         let is_reversible = is_atomic || check_reversible(self.client, &self.ranges[0], found.revision, counts).await?;
         let reversible_to = is_reversible.then_some(found.revision);
@@ -205,8 +225,8 @@ impl<'a> Reconcile<'a> {
     }
 
     async fn compare(&self) -> Result<Differences<'a>, Error> {
-        let (differences, revision) = compare(self.client, self.ranges, self.source).await?;
-        let mut sorted = Differences { revision, ..Differences::default() };
+        let Comparison { differences, equal, revision } = compare(self.client, self.ranges, self.source).await?;
+        let mut sorted = Differences { equal, revision, ..Differences::default() };
         for difference in differences {
             if self.options.excludes(difference.key()) {
                 sorted.excluded.push(difference);
@@ -270,7 +290,15 @@ impl<'a> Reconcile<'a> {
             (Some(wanted), Some(ttl)) => Op::Put(OpPut::new(&wanted.key, &wanted.value).ttl(*ttl)),
             _ => operation(write, None, &limits),
         };
-        let mut writer = Writer::new(self.client, writes.len(), planned.revision, &operation);
+        let guards = match (self.guarantee, self.ranges) {
+            (Guarantee::WholeRange { .. }, [Range::Prefix(prefix)]) if is_atomic => {
+                limits.guards(prefix, planned.revision, &writes, &planned.equal)
+            }
+            _ => Vec::new(),
+        };
+        let is_guarded = !guards.is_empty();
+        let is_fully_guarded = guards.len() > planned.equal.len();
+        let mut writer = Writer::new(self.client, writes.len(), planned.revision, &operation).guarded_by(guards);
         // `verify` reports the keys that are not written.
         for batch in limits.batches(&writes) {
             if is_atomic {
@@ -283,7 +311,13 @@ impl<'a> Reconcile<'a> {
         // This clears the progress bar.
         drop(writer);
 
-        let rest = if is_undisturbed {
+        let is_written = counts.total() > 0;
+        if is_guarded && is_written {
+            warn(format_args!("wrote revision {revision}; to take it back, run `raftkv undo {revision}`"));
+        }
+
+        // A later write of another client does not make a fully guarded change fail.
+        let rest = if is_undisturbed || (is_fully_guarded && is_written) {
             Differences { revision, ..planned }
         } else {
             self.compare().await.map_err(|error| interrupted(counts, error))?

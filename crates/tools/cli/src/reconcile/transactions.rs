@@ -3,7 +3,7 @@
 use bytesize::ByteSize;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use raftkv_base::counted;
-use raftkv_client::{Client, Compare, Error, Op, OpPut, OpResult, Range, Txn};
+use raftkv_client::{Client, Compare, Error, Keys, Op, OpPut, OpResult, Range, Relation, Txn};
 use raftkv_store::undo::{Counts, Difference, TXN_KEYS_MAX, TxnSize, batches, nested_requests, pieces};
 
 use crate::error::{CommandError, Result, warn};
@@ -42,6 +42,29 @@ impl Limits {
     /// Divides writes into transactions.
     pub fn batches<'w, 's>(&self, writes: &'w [Difference<'s>]) -> Vec<&'w [Difference<'s>]> {
         batches(writes, self.keys_max, TxnSize::with)
+    }
+
+    /// Returns the further conditions under which one transaction with `writes` makes a whole prefix
+    /// equal to the source. The comparison at `revision` has found the keys `equal`.
+    ///
+    /// For example, one import changes only `a`, and a concurrent one only `b`. Without these
+    /// conditions, both succeed, and the prefix is equal to neither source.
+    pub fn guards(
+        &self,
+        prefix: &[u8],
+        revision: u64,
+        writes: &[Difference<'_>],
+        equal: &[(&[u8], u64)],
+    ) -> Vec<Compare> {
+        let all = Keys::prefix(String::from_utf8_lossy(prefix));
+        let size = writes.iter().fold(TxnSize::default(), TxnSize::with);
+        let size = equal.iter().fold(size, |size, (key, _)| size.with_bytes(key.len(), 0));
+        if !size.fits(self.ops_max) {
+            // This misses only a revision that has nothing but deletions.
+            return vec![Compare::mod_revision(all, revision + 1).is(Relation::Less)];
+        }
+        let unchanged = equal.iter().map(|(key, revision)| Compare::mod_revision(*key, *revision));
+        unchanged.chain([Compare::create_revision(all, revision + 1).is(Relation::Less)]).collect()
     }
 }
 
@@ -138,6 +161,8 @@ pub struct Writer<'a> {
     operation: &'a dyn Fn(&Difference<'_>) -> Op,
     /// Whether a key gets an operation. Any other key only has to be unchanged.
     is_write: fn(&Difference<'_>) -> bool,
+    /// Further conditions of each transaction.
+    guards: Vec<Compare>,
     progress: ProgressBar,
     /// The writes so far.
     pub counts: Counts,
@@ -161,6 +186,7 @@ impl<'a> Writer<'a> {
             client,
             operation,
             is_write: |_| true,
+            guards: Vec::new(),
             progress,
             counts,
             revision,
@@ -172,6 +198,11 @@ impl<'a> Writer<'a> {
     /// Writes only the keys for which `is_write` holds. The others keep their conditions.
     pub fn only_if(self, is_write: fn(&Difference<'_>) -> bool) -> Self {
         Writer { is_write, ..self }
+    }
+
+    /// Writes only while these conditions hold, too.
+    pub fn guarded_by(self, guards: Vec<Compare>) -> Self {
+        Writer { guards, ..self }
     }
 
     /// Writes a batch. Returns `false` if one of its keys has changed, so that none was written.
@@ -216,7 +247,8 @@ impl<'a> Writer<'a> {
     }
 
     fn conditional(&self, writes: &[Difference<'_>]) -> Txn {
-        let when = writes.iter().map(|write| Compare::mod_revision(write.key(), write.found_revision())).collect();
+        let when = writes.iter().map(|write| Compare::mod_revision(write.key(), write.found_revision()));
+        let when = when.chain(self.guards.iter().cloned()).collect();
         let then = writes.iter().filter(|write| (self.is_write)(write)).map(self.operation).collect();
         Txn { when, then, or_else: Vec::new() }
     }

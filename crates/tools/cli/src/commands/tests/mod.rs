@@ -3,6 +3,7 @@
 
 mod compact;
 mod etcd;
+mod files;
 mod sources;
 mod undo;
 

@@ -1,0 +1,115 @@
+//! Tests `import --files` and `export --files`.
+
+use std::os::unix::fs::{MetadataExt, symlink};
+
+use super::*;
+use crate::harness::{command, stdout_of};
+
+#[test]
+fn push_is_one_revision_that_undo_takes_back() {
+    let cluster = Cluster::start(1);
+    let (shell, node) = (Shell::new(&cluster), &cluster.nodes[0]);
+    put(node, "webhooks/a", "stays");
+    let mut first = Files::from_iter((0..1000).map(|n| (format!("{}/{n}", n % 7).into(), vec![b'x'; 1000])));
+    first.insert("binary é".into(), b"\xef\xbb\xbf\0\xff\r\n".to_vec());
+    first.insert("empty".into(), Vec::new());
+    if cfg!(target_os = "linux") {
+        use std::os::unix::ffi::OsStrExt;
+        first.insert(std::ffi::OsStr::from_bytes(b"latin-\xe9").into(), b"1".to_vec());
+    }
+    write_files(&shell.dir.join("site"), &first);
+    write_files(&shell.dir.join("site"), &files(&[(".git/config", "token"), ("0/.git", "gitdir: ../.git/modules/0")]));
+
+    let before = revision(node);
+    shell.must_run(PUSH);
+    shell.must_run(PUSH);
+    assert_eq!(revision(node), before + 1);
+
+    push(&shell, &[("0", "a file instead of a directory")]);
+    assert_eq!(revision(node), before + 2);
+    write_files(&shell.dir.join("site"), &files(&[("0", "edited\n")]));
+    assert!(shell.must_run(&format!("{PUSH} --dry-run")).contains("edited"));
+
+    shell.must_run(&format!("undo {} --yes", before + 2));
+    shell.must_run("export web/ --prefix --files out");
+    assert!(read_files(&shell.dir.join("out")).unwrap() == first);
+    shell.must_run("import --files out --prefix web/ --delete --yes");
+    assert_eq!(revision(node), before + 3);
+    assert_eq!(node.must_get("webhooks/a"), b"stays");
+}
+
+#[test]
+fn bad_tree_fails_before_any_write() {
+    let cluster = Cluster::start(1);
+    let (shell, node) = (Shell::new(&cluster), &cluster.nodes[0]);
+    let site = shell.dir.join("site");
+    put(node, "web/old", "1");
+    let before = revision(node);
+
+    shell.must_fail(PUSH, 3, &["site"]);
+    write_files(&site, &files(&[(".git/config", "token")]));
+    shell.must_fail(PUSH, 1, &["has no files"]);
+    write_files(&site, &files(&[("d/a", "1"), ("../site-secret", "token")]));
+    shell.must_fail("import --files site --prefix web --delete --yes", 2, &["ends in /"]);
+    shell.must_fail("import --files site --delete --yes", 2, &["ends in /"]);
+
+    let link = site.join("d/link");
+    for (target, why) in [
+        ("../../site-secret", "leaves the tree"),
+        ("../..", "leaves the tree"),
+        ("../.git/config", "enters .git"),
+        ("../.git", "enters .git"),
+        ("..", "loop"),
+        ("missing", "cannot be resolved"),
+    ] {
+        symlink(target, &link).unwrap();
+        shell.must_fail(PUSH, 3, &["d/link", why]);
+        fs::remove_file(&link).unwrap();
+    }
+    stdout_of(command("mkfifo").arg(&link));
+    shell.must_fail(PUSH, 3, &["not a regular file"]);
+    fs::remove_file(&link).unwrap();
+    File::create(site.join("huge")).unwrap().set_len(1 << 36).unwrap();
+    shell.must_fail(PUSH, 1, &["size limit"]);
+    assert_eq!(revision(node), before);
+
+    symlink("a", &link).unwrap();
+    symlink("d", site.join("e")).unwrap();
+    shell.must_run(&format!("{PUSH} --exclude web/huge"));
+    assert_eq!(shell.must_run("list web/ --keys-only"), "web/d/a\nweb/d/link\nweb/e/a\nweb/e/link\n");
+}
+
+#[test]
+fn oversized_push_needs_a_flag() {
+    let cluster = Cluster::start(1);
+    let (shell, node) = (Shell::new(&cluster), &cluster.nodes[0]);
+    let site = shell.dir.join("site");
+    write_files(&site, &Files::from_iter((0..5).map(|n| (n.to_string().into(), vec![b'x'; 1_000_000]))));
+    let before = revision(node);
+    shell.must_fail(PUSH, 1, &["nothing was written", "--allow-non-atomic"]);
+    assert_eq!(revision(node), before);
+    shell.must_run(&format!("{PUSH} --allow-non-atomic"));
+    assert_eq!(revision(node), before + 2);
+
+    // Unchanged files do not count.
+    write_files(&site, &files(&[("small", "1")]));
+    shell.must_run(PUSH);
+}
+
+#[test]
+fn export_skips_unusable_keys_and_exits_1() {
+    let cluster = Cluster::start(1);
+    let (shell, node) = (Shell::new(&cluster), &cluster.nodes[0]);
+    shell.must_fail("export web/ --prefix --files new/out", 1, &["no keys match"]);
+    for name in ["a", "a/b"].map(str::to_owned).into_iter().chain(unusable_names(&shell)) {
+        put(node, format!("web/{name}"), "1");
+    }
+    let errors = shell.must_fail("export web/ --prefix --files new/out", 1, &["lacks 14 keys"]);
+    assert_eq!(errors.matches("skipping the key").count(), 14, "{errors}");
+    assert_eq!(read_files(&shell.dir.join("new")).unwrap(), files(&[("out/a", "1")]));
+    let mode = |path: &str| fs::metadata(shell.dir.join(path)).unwrap().mode() & 0o777;
+    assert_eq!([mode("new/out"), mode("new/out/a")], [0o700, 0o600]);
+
+    shell.must_fail("export web/ --prefix --files new", 3, &["new exists"]);
+    shell.must_fail("export web/ --files other", 2, &["--prefix"]);
+}
