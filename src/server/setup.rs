@@ -19,7 +19,7 @@ use raftkv_memory_budget::Budget;
 use raftkv_net::{Port, PortLimits, Tls};
 use raftkv_process::MemoryLimit;
 use raftkv_store::settings::Setting;
-use raftkv_store::{HEADROOM_DIVISOR, Service, Store, settings};
+use raftkv_store::{AuthOptions, EnableAuth, HEADROOM_DIVISOR, Service, Store, settings};
 use tokio::runtime;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, info, warn};
@@ -167,18 +167,21 @@ impl Setup {
     pub fn start_store(&self, log: Handle<Store>) -> Service {
         let Setup { config, shares, .. } = self;
         tokio::spawn(settings::log_changes(log.watch_settings()));
-        let is_new_member = internal::is_new_member(&log);
-        let mut service = Service::new(log.id(), log, config.max_value_bytes as usize)
-            .lacks_users(is_new_member)
+        let pending_auth = self.pending_auth.lock().take();
+        let auth = AuthOptions {
+            enable: match pending_auth {
+                Some(_) => EnableAuth::InExistingStore,
+                None if protections::wants_auth(config) => EnableAuth::InNewCluster,
+                None => EnableAuth::Never,
+            },
+            lacks_users: internal::is_new_member(&log),
+            logins: config.etcd.drop_in.map(|drop_in| drop_in.logins).unwrap_or_default(),
             // Password hashing must fit into the headroom, the part of the memory limit that stays
             // free. Hashing allocates memory faster than closing connections can free it.
-            .logins(
-                config.etcd.drop_in.map(|drop_in| drop_in.logins).unwrap_or_default(),
-                shares.memory_bytes / HEADROOM_DIVISOR,
-            )
-            .auth_in_new_cluster(protections::wants_auth(config));
-        if let Some(pending) = self.pending_auth.lock().take() {
-            service = service.auth_in_existing_store();
+            hashing_bytes_max: shares.memory_bytes / HEADROOM_DIVISOR,
+        };
+        let service = Service::with_auth(log.id(), log, config.max_value_bytes as usize, auth);
+        if let Some(pending) = pending_auth {
             tokio::spawn(pending.run(service.clone()));
         }
         let background = service.clone();

@@ -37,7 +37,7 @@ impl EtcdServices {
     pub async fn authenticate(self, request: AuthenticateRequest) -> Result<AuthenticateResponse, Status> {
         let issued = self.kv().issue_token(&request.name, &request.password, &self.client.last_password).await;
         let Revisioned { header, value: token } = issued.map_err(|rejection| {
-            if let Error::Apply(ApplyError::Denied(Denial::InvalidCredentials)) = rejection.value {
+            if let Error::Apply(ApplyError::Denied(Denial::InvalidCredentials)) = rejection.error {
                 error::invalid("authentication failed, invalid user ID or password")
             } else {
                 error::of(rejection)

@@ -1,7 +1,7 @@
 //! The Cluster service: lists and changes the members.
 
 use raftkv_etcd_proto::etcdserverpb::*;
-use raftkv_store::{self as store, ChangeFailure, Consistency, MemberId, Membership, PeerUrl, Revisioned};
+use raftkv_store::{self as store, ChangeFailure, Consistency, Failed, MemberId, Membership, PeerUrl};
 use tonic::Status;
 
 use crate::{EtcdServices, error};
@@ -14,8 +14,8 @@ fn peer_urls(urls: &[String]) -> Result<Vec<PeerUrl>, Status> {
     urls.iter().map(|url| PeerUrl::parse(url).map_err(|_| invalid())).collect()
 }
 
-fn failed(failure: Revisioned<ChangeFailure>) -> Status {
-    error::change(failure.value)
+fn failed(failure: Failed<ChangeFailure>) -> Status {
+    error::change(failure.error)
 }
 
 impl EtcdServices {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use raftkv_front_end::http::error::{ApiError, SEPARATED_HINT};
 use raftkv_front_end::metrics::OutcomeLabel;
-use raftkv_store::{ApplyError, AuthError, ChangeFailure, Conflict, Denial, Error, Rejection, Revisioned};
+use raftkv_store::{ApplyError, AuthError, ChangeFailure, Conflict, Denial, Error, Failed, Rejection};
 use tonic::{Code, Status};
 
 /// Returns an error with etcd's message prefix.
@@ -66,8 +66,8 @@ pub fn outcome(error: &Status) -> OutcomeLabel {
 
 /// Like `status`, for an error that comes with a revision. The revision is dropped, because etcd's
 /// errors have no field for it.
-pub fn of(rejection: Revisioned<Error>) -> Status {
-    status(rejection.value)
+pub fn of(rejection: Failed) -> Status {
+    status(rejection.error)
 }
 
 /// Returns etcd's status for an error, which stays attached as its source.

@@ -205,7 +205,7 @@ pub async fn reject(
 /// Converts an HTTP error about the head or the body of a request into a gRPC status.
 pub fn status(rejection: ApiError) -> Status {
     match rejection.status {
-        StatusCode::FORBIDDEN | StatusCode::MISDIRECTED_REQUEST => Status::permission_denied(rejection.reason),
+        StatusCode::FORBIDDEN | StatusCode::MISDIRECTED_REQUEST => Status::permission_denied(rejection.message()),
         StatusCode::PAYLOAD_TOO_LARGE | StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE => error::too_large(),
         _ => error::busy(),
     }

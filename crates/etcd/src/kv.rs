@@ -61,7 +61,7 @@ impl EtcdServices {
                 Err(rejection) => {
                     // A compaction may just have passed the revision of the first page. The read
                     // then starts over, unless the client has asked for that revision.
-                    let is_compacted = matches!(rejection.value, Error::Apply(ApplyError::Compacted { .. }));
+                    let is_compacted = matches!(rejection.error, Error::Apply(ApplyError::Compacted { .. }));
                     if !is_compacted || query.revision.is_some() {
                         return Err(error::of(rejection));
                     }

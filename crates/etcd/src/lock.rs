@@ -7,14 +7,14 @@ use async_stream::try_stream;
 use bytes::Bytes;
 use raftkv_etcd_proto::v3electionpb::*;
 use raftkv_etcd_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
-use raftkv_store::{Error, Revisioned};
+use raftkv_store::{Failed, Revisioned};
 use tonic::{Code, Status};
 
 use crate::convert::key_value;
 use crate::{EtcdServices, Messages, error};
 
 /// Replaces some codes with `Unknown`, as etcd does for locks and elections.
-fn failed(rejection: Revisioned<Error>) -> Status {
+fn failed(rejection: Failed) -> Status {
     let error = error::of(rejection);
     match error.code() {
         Code::NotFound | Code::InvalidArgument | Code::PermissionDenied => Status::unknown(error.message()),

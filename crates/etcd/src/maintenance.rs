@@ -156,7 +156,7 @@ impl EtcdServices {
             return Err(error::etcd(Code::FailedPrecondition, "not leader"));
         }
         let changed = self.membership().await?.reconfigure(ClusterChange::Lead(MemberId(target))).await;
-        changed.map_err(|rejection| match rejection.value {
+        changed.map_err(|rejection| match rejection.error {
             ChangeFailure::Conflict(_) => error::etcd(Code::FailedPrecondition, "bad leader transferee"),
             failure @ (ChangeFailure::Invalid(_) | ChangeFailure::Rejected(_) | ChangeFailure::Unknown) => {
                 error::change(failure)

@@ -226,8 +226,8 @@ impl WatchStream {
         let keys = keys(if key.is_empty() { &[0] } else { &key }, &range_end);
         let watcher = match self.etcd.kv().resume(keys, WatchPosition::start_of(first_revision)).await {
             Ok(watcher) => watcher.value,
-            Err(failure) if self.ends_stream(&failure.value) => return Err(error::behind()),
-            Err(failure) => return Ok(canceled(failure.value, created)),
+            Err(failure) if self.ends_stream(&failure.error) => return Err(error::behind()),
+            Err(failure) => return Ok(canceled(failure.error, created)),
         };
 
         let id = if request.watch_id == 0 { self.unused_id() } else { request.watch_id };

@@ -371,12 +371,12 @@ impl Cluster {
                 let ttl_millis = millis(time)?;
                 self.send(async move {
                     let granted = service.session(&caller()).grant(0, ttl_millis, None).await;
-                    granted.map_or_else(|error| error.value.to_string(), |lease| format!("lease {}", lease.value))
+                    granted.map_or_else(|failed| failed.error.to_string(), |lease| format!("lease {}", lease.value))
                 })
             }
             ("leases", []) => self.send(async move {
                 let leases = service.session(&caller()).leases().await;
-                leases.map_or_else(|error| error.value.to_string(), |leases| format!("leases {:?}", leases.value))
+                leases.map_or_else(|failed| failed.error.to_string(), |leases| format!("leases {:?}", leases.value))
             }),
             ("add", [joiner]) => self.add(service, number_up_to(joiner, MEMBERS_MAX)?),
             ("remove", [member]) => self.remove(service, members.find(member)?),
@@ -451,7 +451,7 @@ impl Cluster {
             }
             match service.session(&caller()).get(key.as_bytes(), None, Consistency::Stale).await {
                 Ok(read) => without_padding(read.value.as_ref().map(|found| &found.value[..])),
-                Err(error) => error.value.to_string(),
+                Err(failed) => failed.error.to_string(),
             }
         }))
     }

@@ -158,7 +158,7 @@ async fn write_within(
     lock(world).oracle.sent_write(&value);
     let result =
         timeout(client_timeout.unwrap_or(request.timeout), request.service.session(&caller()).put(&key, &value)).await;
-    let result = result.map(|outcome| outcome.map_err(|error| error.value));
+    let result = result.map(|outcome| outcome.map_err(|failed| failed.error));
     let mut world = lock(world);
     world.open.remove(&client);
     let gone = matches!(result, Ok(Err(Error::NotApplied(Rejection::Stopping))));
@@ -197,7 +197,7 @@ pub async fn read(
 ) -> Result<Option<Bytes>, Error> {
     let Some(request) = begin(&mut lock(world), host) else { return Err(Error::NotApplied(Rejection::Stopping)) };
     let result = timeout(request.timeout, request.service.session(&caller()).get(&key, None, consistency)).await;
-    let result = result.map(|outcome| outcome.map_err(|error| error.value));
+    let result = result.map(|outcome| outcome.map_err(|failed| failed.error));
     let mut world = lock(world);
     let gone = matches!(result, Ok(Err(Error::NotApplied(Rejection::Stopping))));
     request.check_response(&mut world, result.is_ok(), gone);
@@ -215,5 +215,5 @@ pub async fn read(
 
 /// Requests a membership change.
 pub async fn reconfigure(service: &Service, change: ClusterChange) -> Result<(), ChangeFailure> {
-    service.session(&caller()).membership_unchecked().reconfigure(change).await.map(drop).map_err(|error| error.value)
+    service.session(&caller()).membership_unchecked().reconfigure(change).await.map(drop).map_err(|failed| failed.error)
 }

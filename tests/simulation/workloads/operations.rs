@@ -77,17 +77,17 @@ async fn operate(world: &Shared, until: Millis, mut rng: Rng) {
                 let lease = rng.u64(1..4);
                 let granted =
                     timeout(CLIENT_TIMEOUT, service.session(&caller()).grant(lease, rng.u64(500..20_000), None)).await;
-                granted.map(|granted| granted.map(|_| 0).map_err(|error| error.value))
+                granted.map(|granted| granted.map(|_| 0).map_err(|failed| failed.error))
             }
             8 => timeout(CLIENT_TIMEOUT, service.session(&caller()).renew(rng.u64(1..4)))
                 .await
-                .map(|renewed| renewed.map(|_| 0).map_err(|error| error.value)),
+                .map(|renewed| renewed.map(|_| 0).map_err(|failed| failed.error)),
             9 => timeout(CLIENT_TIMEOUT, send_pipeline(world, &service, &mut rng)).await,
             10 => timeout(CLIENT_TIMEOUT, transact_during_expiry(world, &service, &mut rng)).await,
             _ => {
                 let oldest = lock(world).oracle.model().revision.saturating_sub(rng.u64(0..200));
                 let compacted = timeout(CLIENT_TIMEOUT, service.session(&caller()).compact(oldest, None)).await;
-                compacted.map(|done| done.map(|done| done.header.index).map_err(|error| error.value))
+                compacted.map(|done| done.map(|done| done.header.index).map_err(|failed| failed.error))
             }
         };
         // An operation includes everything that was acknowledged before.
@@ -190,7 +190,7 @@ fn random_txn(rng: &mut Rng) -> Vec<Block<'static>> {
 async fn transact(world: &Shared, service: &Service, seed: u8, once: Option<&[u8]>) -> Result<u64, Error> {
     let txn = random_txn(&mut Rng::with_seed(seed.into()));
     let outcome = service.session(&caller()).transact(txn.clone(), once).await;
-    let Revisioned { header: at, value } = outcome.map_err(|error| error.value)?;
+    let Revisioned { header: at, value } = outcome.map_err(|failed| failed.error)?;
     let mut result = CommandResult::new(at.revision, Ok(Output::Txn(value)));
     clear_expiries(&mut result);
     if once.is_none() && txn.iter().flat_map(Block::ops).all(|op| matches!(op, Op::Get(_) | Op::Txn(_) | Op::Step(_))) {

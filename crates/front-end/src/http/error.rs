@@ -4,8 +4,10 @@ use std::borrow::Cow;
 
 use hyper::StatusCode;
 use hyper::header::HeaderName;
-use raftkv_json_types::Problem;
-use raftkv_store::{self as store, ApplyError, AuthError, ChangeFailure, Conflict, Denial, Header, Rejection, Session};
+use raftkv_json_types::{Problem, StatedOutcome};
+use raftkv_store::{
+    self as store, ApplyError, AuthError, ChangeFailure, Conflict, Denial, Failed, Header, Lack, Rejection, Session,
+};
 
 /// The advice that follows the message of [`Conflict::Separated`]. That message comes from a
 /// library, which does not know this server's flags.
@@ -22,9 +24,12 @@ pub static X_ERROR_CODE: HeaderName = HeaderName::from_static("x-error-code");
 #[derive(Debug, Default)]
 pub struct ApiError {
     pub status: StatusCode,
-    /// The text, without its final newline. It is one line, except for the usage text that is
-    /// served at `/`.
-    pub reason: Cow<'static, str>,
+    /// The outcome that the message starts with, if it states one.
+    outcome: Option<StatedOutcome>,
+    /// What went wrong. It is one line, except for the usage text that is served at `/`.
+    reason: Cow<'static, str>,
+    /// What to do next. It starts with the punctuation that joins it to the reason.
+    advice: String,
     /// Overrides the error code that the status implies.
     code: Option<&'static str>,
     /// The value of the `Allow` header.
@@ -37,8 +42,38 @@ pub struct ApiError {
     pub header: Option<Header>,
     /// Whether the response closes the connection.
     pub closes: bool,
-    /// Why the store denied the request, if it did.
-    denial: Option<Denial>,
+    /// The error of the service that this one reports.
+    cause: Option<Box<Cause>>,
+}
+
+#[derive(Debug)]
+struct Cause {
+    error: store::Error,
+    lack: Option<Lack>,
+    /// Whether [`ApiError::for_method`] has yet to choose the wording.
+    follows_method: bool,
+}
+
+impl From<Failed> for ApiError {
+    fn from(failed: Failed) -> Self {
+        let mut error = ApiError::write(failed);
+        if let Some(cause) = &mut error.cause {
+            cause.follows_method = true;
+        }
+        error
+    }
+}
+
+impl From<store::Error> for ApiError {
+    fn from(error: store::Error) -> Self {
+        Failed::<store::Error>::from(error).into()
+    }
+}
+
+impl From<Failed<ChangeFailure>> for ApiError {
+    fn from(failed: Failed<ChangeFailure>) -> Self {
+        ApiError::change(failed)
+    }
 }
 
 impl ApiError {
@@ -50,11 +85,11 @@ impl ApiError {
     pub fn condition(revision: Option<u64>) -> Self {
         let reason = match revision {
             Some(revision) => {
-                format!("not applied: the condition does not hold; the key was last modified at revision {revision}")
+                format!("the condition does not hold; the key was last modified at revision {revision}")
             }
-            None => "not applied: the key does not exist".to_owned(),
+            None => "the key does not exist".to_owned(),
         };
-        ApiError { revision, ..ApiError::new(StatusCode::PRECONDITION_FAILED, reason) }
+        ApiError { revision, ..ApiError::new(StatusCode::PRECONDITION_FAILED, reason).not_applied() }
     }
 
     /// Adds the log index, term and revision at which the request was rejected. `Header` is not an
@@ -66,8 +101,45 @@ impl ApiError {
     /// If the store has denied the request, adds the user and the missing permission to the
     /// message. `kv` is the session that made the request.
     pub fn explain_denial(self, kv: Session<'_>) -> Self {
-        let Some(denial) = self.denial else { return self };
-        ApiError { reason: self.reason.replace(&denial.to_string(), &kv.explain(denial)).into(), ..self }
+        let Some(Cause { error: store::Error::Apply(ApplyError::Denied(denial)), lack, .. }) = self.cause.as_deref()
+        else {
+            return self;
+        };
+        ApiError { reason: kv.explain(*denial, lack.as_ref()).into(), ..self }
+    }
+
+    /// Words an error of the service for a read if `is_read` is set. `?` words it for a write.
+    pub fn for_method(self, is_read: bool) -> Self {
+        match self.cause {
+            Some(cause) if is_read && cause.follows_method => {
+                ApiError::read(Failed { error: cause.error, header: self.header, lack: cause.lack })
+            }
+            _ => self,
+        }
+    }
+
+    /// Starts the message with an outcome.
+    pub fn stating(self, outcome: StatedOutcome) -> Self {
+        ApiError { outcome: Some(outcome), ..self }
+    }
+
+    /// Starts the message with "not applied".
+    pub fn not_applied(self) -> Self {
+        self.stating(StatedOutcome::NotApplied)
+    }
+
+    /// Appends advice, which starts with its punctuation: `"; try again"`.
+    pub fn advise(mut self, advice: &str) -> Self {
+        self.advice += advice;
+        self
+    }
+
+    /// Returns the outcome, the reason and the advice as one text.
+    pub fn message(&self) -> String {
+        match self.outcome {
+            Some(outcome) => format!("{outcome}: {}{}", self.reason, self.advice),
+            None => format!("{}{}", self.reason, self.advice),
+        }
     }
 
     pub fn with_code(self, code: &'static str) -> Self {
@@ -105,7 +177,7 @@ impl ApiError {
     }
 
     pub fn too_large(reason: &str) -> Self {
-        ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, format!("not applied: {reason}"))
+        ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, reason.to_owned()).not_applied()
     }
 
     /// The path does not exist under `/v1`.
@@ -123,7 +195,10 @@ impl ApiError {
     pub fn connection_rejected(why: raftkv_net::ConnectionRejection) -> Self {
         match why {
             raftkv_net::ConnectionRejection::TooManyConnections => {
-                ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "not applied: too many connections; try again").retry()
+                ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "too many connections")
+                    .not_applied()
+                    .advise("; try again")
+                    .retry()
             }
             raftkv_net::ConnectionRejection::NeedsTls => {
                 ApiError::bad_request("this port requires TLS; use https:// instead of http://")
@@ -137,8 +212,9 @@ impl ApiError {
     pub fn evicted() -> Self {
         ApiError::new(
             StatusCode::GATEWAY_TIMEOUT,
-            "outcome unknown: the response exceeds the memory available for clients (--client-memory-bytes)",
+            "the response exceeds the memory available for clients (--client-memory-bytes)",
         )
+        .stating(StatedOutcome::Unknown)
     }
 
     /// Tells the client to try again in a second.
@@ -148,81 +224,68 @@ impl ApiError {
     }
 
     /// The service rejected a write.
-    pub fn write(rejection: store::Revisioned<store::Error>) -> Self {
-        ApiError::write_failed(rejection.value).header(rejection.header)
+    pub fn write(failed: Failed) -> Self {
+        let (outcome, advice) = match failed.error {
+            store::Error::NotApplied(rejection) => (StatedOutcome::NotApplied, write_hint(rejection)),
+            store::Error::Unknown => (StatedOutcome::Unknown, "; a retry is safe only with the same Idempotency-Key"),
+            _ => (StatedOutcome::NotApplied, ""),
+        };
+        ApiError::of(failed).stating(outcome).advise(advice)
     }
 
     /// The service rejected a read.
-    pub fn read(rejection: store::Revisioned<store::Error>) -> Self {
-        ApiError::read_failed(rejection.value).header(rejection.header)
-    }
-
-    /// Explains why a write failed.
-    pub fn write_failed(error: store::Error) -> Self {
-        let reason = match error {
-            store::Error::NotApplied(rejection) => format!("{error}{}", write_hint(rejection)),
-            store::Error::Unknown => format!("{error}; a retry is safe only with the same Idempotency-Key"),
-            store::Error::StoreFull | store::Error::DeletionTooLarge { .. } => error.to_string(),
-            // The messages of these errors do not state the outcome, because reads can fail with
-            // the same errors.
-            store::Error::EmptyKey
-            | store::Error::KeyTooLong { .. }
-            | store::Error::ValueTooLarge { .. }
-            | store::Error::TxnTooLarge
-            | store::Error::OverBudget { .. }
-            | store::Error::AnotherCluster
-            | store::Error::BeforeHistory(_)
-            | store::Error::FutureTime { .. }
-            | store::Error::InvalidName
-            | store::Error::InvalidPassword { .. }
-            | store::Error::EmptyRange
-            | store::Error::TooManyLogins
-            | store::Error::Apply(_) => format!("not applied: {error}"),
-        };
-        ApiError::of(error, reason)
-    }
-
-    /// Explains why a read failed.
-    pub fn read_failed(error: store::Error) -> Self {
-        let store::Error::NotApplied(rejection) = error else { return ApiError::of(error, error.to_string()) };
+    pub fn read(failed: Failed) -> Self {
+        let store::Error::NotApplied(rejection) = failed.error else { return ApiError::of(failed) };
         let advice = match rejection {
             Rejection::NoLeader => &format!("{FIND_DOWN_MEMBERS}. Stale reads of keys work without a leader"),
             Rejection::Diverged => "; try another member",
             _ => "; try again",
         };
-        ApiError::of(error, format!("not read: {rejection}{advice}"))
+        ApiError::of(failed).stating(StatedOutcome::NotRead).advise(advice)
+    }
+
+    /// Explains why a write failed.
+    pub fn write_failed(error: store::Error) -> Self {
+        ApiError::write(error.into())
+    }
+
+    /// Explains why a read failed.
+    pub fn read_failed(error: store::Error) -> Self {
+        ApiError::read(error.into())
     }
 
     /// A membership change failed.
-    pub fn change(failure: store::Revisioned<ChangeFailure>) -> Self {
-        let reason = failure.value.to_string();
-        let rejection = match failure.value {
-            ChangeFailure::Invalid(_) => ApiError::bad_request(reason),
-            ChangeFailure::Conflict(Conflict::Separated(_)) => {
-                ApiError::new(StatusCode::CONFLICT, reason + SEPARATED_HINT)
+    pub fn change(failed: Failed<ChangeFailure>) -> Self {
+        let error = match failed.error {
+            ChangeFailure::Invalid(why) => ApiError::bad_request(why.to_string()).not_applied(),
+            ChangeFailure::Conflict(conflict) => {
+                let advice = if matches!(conflict, Conflict::Separated(_)) { SEPARATED_HINT } else { "" };
+                ApiError::new(StatusCode::CONFLICT, conflict.to_string()).not_applied().advise(advice)
             }
-            ChangeFailure::Conflict(_) => ApiError::new(StatusCode::CONFLICT, reason),
-            ChangeFailure::Rejected(rejection) => ApiError::of(store::Error::NotApplied(rejection), reason),
-            ChangeFailure::Unknown => ApiError::of(store::Error::Unknown, reason),
+            ChangeFailure::Rejected(rejection) => ApiError::of(rejection.into()),
+            ChangeFailure::Unknown => {
+                let reason = "the change was proposed but timed out, and may still take effect";
+                ApiError::new(StatusCode::GATEWAY_TIMEOUT, reason).stating(StatedOutcome::Unknown)
+            }
         };
-        rejection.header(failure.header)
+        ApiError { header: failed.header, ..error }
     }
 
-    fn of(error: store::Error, reason: String) -> Self {
-        let mut rejection = ApiError::new(status(error), reason);
-        if error == store::Error::AnotherCluster {
-            rejection.code = Some("another_cluster");
+    fn of(Failed { error, header, lack }: Failed) -> Self {
+        let status = status(error);
+        ApiError {
+            outcome: error.stated_outcome(),
+            code: (error == store::Error::AnotherCluster).then_some("another_cluster"),
+            retries: matches!(status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS),
+            header,
+            cause: Some(Box::new(Cause { error, lack, follows_method: false })),
+            ..ApiError::new(status, error.reason())
         }
-        if let store::Error::Apply(ApplyError::Denied(denial)) = error {
-            rejection.denial = Some(denial);
-        }
-        rejection.retries = matches!(rejection.status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS);
-        rejection
     }
 
     /// Returns the body.
     pub fn line(&self) -> String {
-        format!("{}\n", self.reason)
+        self.message() + "\n"
     }
 
     /// Returns the body as an RFC 9457 problem. `writes` says whether the request could change
@@ -235,7 +298,7 @@ impl ApiError {
         let outcome = if is_unknown { "unknown" } else { "not_applied" };
         let problem = Problem {
             code: self.code().to_owned(),
-            detail: self.reason.to_string(),
+            detail: self.message(),
             outcome: writes.then(|| outcome.to_owned()),
             retryable: is_temporary || (is_unknown && is_safe_to_repeat),
             status: status.as_u16(),
@@ -350,7 +413,7 @@ mod tests {
             store::Error::StoreFull,
             store::Error::NotApplied(Rejection::DiskFull { member: MemberId(1) }),
         ] {
-            let reason = ApiError::write_failed(error).reason;
+            let reason = ApiError::write_failed(error).message();
             assert!(reason.starts_with("not applied: "), "{reason}");
             assert_eq!(reason.matches("not applied").count(), 1, "{reason}");
         }

@@ -227,7 +227,7 @@ fn rejection_response(why: ConnectionRejection, headers: HeaderMap) -> HttpRespo
     // A gRPC client does not show the body of an HTTP error.
     if why == ConnectionRejection::NeedsTls && grpc::is_grpc(&headers) {
         let code = HeaderValue::from_static(rejection.code());
-        let mut response = Status::failed_precondition(rejection.reason).into_http();
+        let mut response = Status::failed_precondition(rejection.message()).into_http();
         response.headers_mut().insert(&X_ERROR_CODE, code);
         return response;
     }

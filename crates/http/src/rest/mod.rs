@@ -26,7 +26,7 @@ use raftkv_front_end::http::credentials::Authorization;
 use raftkv_front_end::http::error::ApiError;
 use raftkv_front_end::http::request_body::RequestBody;
 use raftkv_front_end::http::response::{HttpResponse, ResponseBuilder};
-use raftkv_store::{DenialNote, Error, Rejection, Requirement, duration};
+use raftkv_store::{Error, Rejection, Requirement, duration};
 use tokio::time::timeout;
 
 pub(super) use self::headers::Headers;
@@ -104,11 +104,10 @@ pub(super) async fn respond(
     };
     // The session borrows the caller. An error is passed on, because each API has its own format.
     let caller;
-    let denial_note = DenialNote::default();
     let kv = match authorize.await {
         Ok(authorized) => {
             caller = authorized;
-            Ok(client.api.session(&caller).noting_denials(&denial_note).for_request_from(received_at))
+            Ok(client.api.session(&caller).for_request_from(received_at))
         }
         Err(rejection) => Err(rejection.explain_denial(client.api.session(&client.caller))),
     };

@@ -136,7 +136,7 @@ async fn ready(api: &Api) -> Result<(), ApiError> {
     let why = match timeout(api.limits.probe_timeout, api.is_ready()).await {
         Ok(Ok(true)) => return Ok(()),
         Ok(Ok(false)) => "this member is a learner, and has not been promoted yet".to_owned(),
-        Ok(Err(error)) => ApiError::read_failed(error).reason.into(),
+        Ok(Err(error)) => ApiError::read_failed(error).message(),
         Err(_) => {
             format!("this member could not reach a leader and catch up with it within {:?}", api.limits.probe_timeout)
         }

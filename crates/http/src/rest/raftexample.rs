@@ -100,7 +100,11 @@ async fn get(
 
 /// Adds the key's path under `/v1` to an error about a parameter, because that path takes more.
 fn suggest_v1(uri: &Uri, error: ApiError) -> ApiError {
-    ApiError::bad_request(format!("{}. For options such as ttl= or revision=, use /v1/kv{}", error.reason, uri.path()))
+    ApiError::bad_request(format!(
+        "{}. For options such as ttl= or revision=, use /v1/kv{}",
+        error.message(),
+        uri.path()
+    ))
 }
 
 fn value(
@@ -163,7 +167,7 @@ async fn read_change(request: &mut HttpRequest<'_>, id: &[u8]) -> Result<Cluster
 
 /// Adds the command for a key to the error of a malformed membership change. The user has probably
 /// meant a key: `curl -d` sends `POST` unless it has `-XPUT`.
-fn suggest_key_request(request: &HttpRequest<'_>, mut error: ApiError) -> ApiError {
+fn suggest_key_request(request: &HttpRequest<'_>, error: ApiError) -> ApiError {
     let url = request.member_url();
     let path = request.uri.path();
     let advice = if request.method == Method::POST {
@@ -171,8 +175,7 @@ fn suggest_key_request(request: &HttpRequest<'_>, mut error: ApiError) -> ApiErr
     } else {
         format!(". To delete a key: curl {} -XDELETE", quote(format!("{url}/v1/kv{path}")))
     };
-    error.reason.to_mut().push_str(&advice);
-    error
+    error.advise(&advice)
 }
 
 /// Rejects a membership change if the client may have meant a current or deleted key of that name.

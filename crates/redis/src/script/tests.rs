@@ -9,8 +9,7 @@ use crate::testing::run_pipeline;
 
 #[tokio::test(start_paused = true)]
 async fn script_cache_follows_the_current_login() {
-    let mut member = Member::start();
-    member.service = member.service.auth_in_new_cluster(true);
+    let mut member = Member::start_with_auth();
     let service = member.service.clone();
     let root = || Caller { login: Some(Login::certificate("root")), ..caller() };
     let add_user = async {

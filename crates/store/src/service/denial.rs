@@ -1,35 +1,34 @@
 //! Tells a client which permission its user lacks for a request.
 //!
 //! A [`Denial`] has no details, for two reasons: it is stored as the result for retries, and the
-//! clients of etcd and Redis match its text. A front end that wants the details lends a
-//! [`DenialNote`] to the session of one request.
+//! clients of etcd and Redis match its text. So the details travel beside it, in [`Failed::lack`].
 
-use super::session::{DenialNote, Session};
+use super::{Failed, Session};
 use crate::state::{Denial, Requirement, State};
 
-impl<'a> Session<'a> {
-    /// Returns a session that keeps the details for [`Session::explain`] in `note`.
-    pub fn noting_denials(self, note: &'a DenialNote) -> Self {
-        Session { denial_note: Some(note), ..self }
-    }
+/// The permission that a user lacks, such as `may not write "a"`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Lack(Box<str>);
 
-    pub(super) fn note_denial(&self, state: &State, requirement: Requirement<'_>) {
-        if let Some(DenialNote(note)) = self.denial_note {
-            *note.lock() = state.auth().describe_lack(state.leases(), self.caller.identity().user, requirement);
-        }
+impl Session<'_> {
+    /// Records a denial by `state`, and returns its error with the permission that is missing.
+    #[cold]
+    pub(super) fn denied_in(&self, state: &State, denial: Denial, requirement: Requirement<'_>) -> Failed {
+        let lack = state.auth().describe_lack(state.leases(), self.caller.identity().user, requirement);
+        Failed { lack: lack.map(|lack| Lack(lack.into())), ..self.deny(denial, requirement).into() }
     }
 
     /// Returns the message for a denial of this session, with the user and what the user lacks.
     ///
-    /// The message names only the user if the denial came from another task, which leaves no note.
-    /// That happens when a permission is revoked after a write was proposed, but before it is
-    /// applied.
-    pub fn explain(&self, denial: Denial) -> String {
-        let lack = self.denial_note.and_then(|DenialNote(note)| note.lock().clone());
-        match (denial, self.caller.user(), lack) {
-            (Denial::Forbidden, Some(user), Some(lack)) => format!("permission denied: the user {user:?} {lack}"),
-            (Denial::Forbidden, Some(user), None) => format!("permission denied: the user {user:?} lacks a permission"),
-            (Denial::UnknownUser, Some(user), _) => format!("{denial}, {user:?}"),
+    /// A denial that has come through the log has no `lack`. That happens when a permission is
+    /// revoked after a write was proposed, but before it is applied.
+    pub fn explain(&self, denial: Denial, lack: Option<&Lack>) -> String {
+        match (denial, self.caller.user()) {
+            (Denial::Forbidden, Some(user)) => {
+                let lack = lack.map_or("lacks a permission", |Lack(lack)| lack);
+                format!("permission denied: the user {user:?} {lack}")
+            }
+            (Denial::UnknownUser, Some(user)) => format!("{denial}, {user:?}"),
             _ => denial.to_string(),
         }
     }

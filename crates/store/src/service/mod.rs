@@ -12,7 +12,7 @@
 //! audit.rs        who did what                   leader_entries.rs  the leader's own entries
 //! watch/          delivers changes to watchers   backup_source.rs   serves scheduled backups
 //! check_timer.rs  paces background checks        renewals/          leases in the leader's memory
-//! undo/           the rules of an undo
+//! undo/           the rules of an undo           write_plan.rs      what a write waits for
 //! ```
 
 mod audit;
@@ -31,8 +31,10 @@ mod revisioned;
 mod session;
 pub mod undo;
 mod watch;
+mod write_plan;
 
 use std::fmt;
+use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -51,12 +53,14 @@ use tokio::sync::{RwLock, Semaphore};
 
 use self::audit::Audit;
 pub use self::audit::{AuditCounts, AuditEvent, AuditOutcome};
+pub use self::auth::enable::{AuthOptions, EnableAuth};
 pub use self::auth::login::Credentials;
 use self::auth::login::Logins;
 pub use self::auth::passwords::LastPassword;
 pub use self::auth::policy::{Hasher, LoginPolicy, TokenTtl};
 pub use self::auth::users::AuthStatus;
 pub use self::caller::{Caller, Login};
+pub use self::denial::Lack;
 pub use self::error::{Error, Outcome};
 pub use self::limits::memory::{DataMemory, HEADROOM_DIVISOR};
 use self::limits::quota::{self, AlarmCause, Quota};
@@ -72,8 +76,8 @@ pub use self::operations::script::context::TxnContext;
 pub use self::operations::undo::{RunningUndo, Undo, UndoError};
 use self::operations::verdict::ServerProblems;
 pub use self::operations::writes::{check_key, fits_log_entry};
-pub use self::revisioned::{Header, Result, Revisioned};
-pub use self::session::{Consistency, DenialNote, Session};
+pub use self::revisioned::{Failed, Header, Result, Revisioned};
+pub use self::session::{Consistency, Session};
 pub use self::watch::{Event, Events, WatchPosition, Watcher};
 pub use crate::clocks::{StoreInstant, StoreTime};
 pub use crate::command::{
@@ -121,90 +125,95 @@ fn hashes_for(caller: &Caller, store: &Store) -> Option<Hashes> {
 /// The key-value service of one member. [`Service::session`] returns the operations of a caller.
 ///
 /// Clones share the same member.
-#[derive(Clone)]
-pub struct Service {
+#[derive(Debug, Clone)]
+pub struct Service(Arc<Shared>);
+
+/// What the clones of a [`Service`] share. A field has an `Arc` of its own only if it is also held
+/// without the service, for example by a permit.
+pub struct Shared {
     id: MemberId,
     pub(crate) log: Handle<Store>,
     value_bytes_max: usize,
     watchers: Arc<watch::Watchers>,
-    quota: Arc<Quota>,
+    quota: Quota,
     /// Long reads share this lock, and a defragmentation holds it exclusively.
     defragmentation: Arc<RwLock<()>>,
-    memory: Arc<Mutex<Option<MemoryStatus>>>,
+    memory: Mutex<Option<MemoryStatus>>,
     /// The keys that are reserved for the next attempt of a script.
     claims: Arc<Claims>,
-    poll_writes: Arc<operations::lock::PollWrites>,
-    logins: Arc<Logins>,
+    poll_writes: operations::lock::PollWrites,
+    logins: Logins,
     /// Whether this member must still enable authentication if the cluster turns out to be new.
-    may_bootstrap_auth: Arc<AtomicBool>,
+    may_bootstrap_auth: AtomicBool,
     /// Whether it must still do so in an existing store. Requests wait here while one of them does.
-    is_being_secured: Arc<tokio::sync::Mutex<bool>>,
+    is_being_secured: tokio::sync::Mutex<bool>,
     /// Whether this member is new, and has yet to catch up with its cluster.
-    lacks_users: Arc<Preemptible<AtomicBool>>,
-    audit: Arc<Audit>,
-    peer_reports: Arc<PeerReports>,
+    lacks_users: Preemptible<AtomicBool>,
+    audit: Audit,
+    peer_reports: PeerReports,
     server_problems: Arc<ServerProblems>,
-    long_reads: Arc<FairSemaphore>,
-    long_writes: Arc<FairSemaphore>,
+    long_reads: FairSemaphore,
+    long_writes: FairSemaphore,
     downloads: Arc<Semaphore>,
-    undos: Arc<FairSemaphore>,
-    scheduler: Arc<operations::script::ScriptScheduler>,
+    undos: FairSemaphore,
+    scheduler: operations::script::ScriptScheduler,
 }
 
-impl fmt::Debug for Service {
+impl fmt::Debug for Shared {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Service").field("id", &self.id).finish_non_exhaustive()
+        f.debug_struct("Shared").field("id", &self.id).finish_non_exhaustive()
+    }
+}
+
+impl Deref for Service {
+    type Target = Shared;
+
+    fn deref(&self) -> &Shared {
+        &self.0
     }
 }
 
 impl Service {
+    /// Like [`Service::with_auth`], for a member that leaves authentication to its operator.
+    pub fn new(id: MemberId, log: Handle<Store>, value_bytes_max: usize) -> Self {
+        Service::with_auth(id, log, value_bytes_max, AuthOptions::default())
+    }
+
     /// Returns the service of member `id`. The caller must also spawn [`Service::run`] and
     /// [`Service::lead`]. Otherwise watches do not wake and leases do not expire.
-    pub fn new(id: MemberId, log: Handle<Store>, value_bytes_max: usize) -> Self {
+    pub fn with_auth(id: MemberId, log: Handle<Store>, value_bytes_max: usize, auth: AuthOptions) -> Self {
         let claims = log.read_stale(|store| store.claims.clone());
-        Service {
+        let is_being_secured = auth.enable == EnableAuth::InExistingStore;
+        Service(Arc::new(Shared {
             id,
             server_problems: ServerProblems::attach(id, &log),
             log,
             value_bytes_max,
             watchers: Arc::default(),
-            quota: Arc::default(),
+            quota: Quota::default(),
             defragmentation: Arc::default(),
-            memory: Arc::default(),
+            memory: Mutex::default(),
             claims,
-            poll_writes: Arc::default(),
-            logins: Logins::new(LoginPolicy::default(), u64::MAX),
-            may_bootstrap_auth: Arc::default(),
-            is_being_secured: Arc::default(),
-            lacks_users: Arc::default(),
-            audit: Arc::default(),
-            peer_reports: Arc::default(),
-            long_reads: Arc::new(FairSemaphore::new(LONG_READS_MAX)),
-            long_writes: Arc::new(FairSemaphore::new(LONG_WRITES_MAX)),
+            poll_writes: Default::default(),
+            logins: Logins::new(auth.logins, auth.hashing_bytes_max),
+            may_bootstrap_auth: (auth.enable != EnableAuth::Never).into(),
+            is_being_secured: is_being_secured.into(),
+            // While the store is being secured, even a stale read must wait for the decision.
+            lacks_users: Preemptible::new((auth.lacks_users || is_being_secured).into()),
+            audit: Audit::default(),
+            peer_reports: PeerReports::default(),
+            long_reads: FairSemaphore::new(LONG_READS_MAX),
+            long_writes: FairSemaphore::new(LONG_WRITES_MAX),
             downloads: Arc::new(Semaphore::new(DOWNLOADS_MAX)),
-            undos: Arc::new(FairSemaphore::new(UNDOS_MAX)),
-            scheduler: Arc::default(),
-        }
+            undos: FairSemaphore::new(UNDOS_MAX),
+            scheduler: Default::default(),
+        }))
     }
 
-    /// Returns a service with a fixed quota of its own.
+    /// Returns another service on the same log, with a fixed quota of its own.
     #[cfg(any(debug_assertions, feature = "testing"))]
     pub fn quota(self, bytes_max: u64) -> Self {
-        Service { log: self.log.with_setting(QUOTA_BYTES, bytes_max), quota: Arc::default(), ..self }
-    }
-
-    /// Sets the rules for passwords and tokens, and limits the memory of concurrent password
-    /// hashing. Each hash takes up to 19 MiB. One hash can always run, even if it exceeds the
-    /// limit.
-    pub fn logins(self, policy: LoginPolicy, hashing_bytes_max: u64) -> Self {
-        Service { logins: Logins::new(policy, hashing_bytes_max), ..self }
-    }
-
-    /// Sets whether the member has yet to receive the cluster's users. Authentication is off in the
-    /// member's empty store, and may be off in the old states that the member replays. So clients
-    /// must wait until the member has [caught up](Service::caught_up) once.
-    pub fn lacks_users(self, lacks_users: bool) -> Self {
-        Service { lacks_users: Arc::new(Preemptible::new(lacks_users.into())), ..self }
+        Service::new(self.id, self.log.clone().with_setting(QUOTA_BYTES, bytes_max), self.value_bytes_max)
     }
 
     /// Wakes watchers, monitors the quota, and renews tokens.

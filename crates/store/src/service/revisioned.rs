@@ -1,6 +1,11 @@
-//! Results with the revision that they reflect.
+//! Results and errors with the revision that they reflect.
 
-use super::Error;
+use raftkv_log::{Failure, Rejection};
+use raftkv_memory_budget::OverBudget;
+
+use super::{Error, Lack};
+use crate::state::{ApplyError, AuthError};
+use crate::state_machine::Loading;
 
 /// A position in the history of the store. etcd calls it the response header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,7 +26,7 @@ pub struct Header {
 pub struct Revisioned<T> {
     /// The position of the state that produced the value.
     pub header: Header,
-    /// The result, or the error.
+    /// The result.
     pub value: T,
 }
 
@@ -34,20 +39,60 @@ impl<T> Revisioned<T> {
 
 impl<T, E> Revisioned<std::result::Result<T, E>> {
     /// Attaches the header to the value or to the error.
-    pub(super) fn split<F: From<E>>(self) -> Result<T, F> {
+    pub(super) fn split<F>(self) -> Result<T, F>
+    where
+        Failed<F>: From<E>,
+    {
         let Revisioned { header, value } = self;
         match value {
             Ok(value) => Ok(Revisioned { header, value }),
-            Err(error) => Err(Revisioned { header, value: error.into() }),
+            Err(error) => Err(Failed::from(error).at(header)),
         }
     }
 }
 
-impl From<Revisioned<Error>> for Error {
-    fn from(error: Revisioned<Error>) -> Self {
-        error.value
+/// The error of an operation, with what the service knows about its circumstances.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Failed<E = Error> {
+    /// Why the operation failed.
+    pub error: E,
+    /// The position of the state that caused the error, if a particular state did.
+    pub header: Option<Header>,
+    /// The permission that the caller lacks, if this member's own check has denied the request.
+    pub lack: Option<Lack>,
+}
+
+impl<E> Failed<E> {
+    /// Adds the position of the state that caused the error.
+    pub(super) fn at(self, header: Header) -> Self {
+        Failed { header: Some(header), ..self }
     }
 }
 
-/// The outcome of an operation. An error carries a revision, too.
-pub type Result<T, E = Error> = std::result::Result<Revisioned<T>, Revisioned<E>>;
+impl<E> From<E> for Failed<E> {
+    fn from(error: E) -> Self {
+        Failed { error, header: None, lack: None }
+    }
+}
+
+/// Lets `?` convert each of these errors by way of [`Error`].
+macro_rules! failed_from {
+    ($($source:ty),*) => {$(
+        impl From<$source> for Failed {
+            fn from(error: $source) -> Self {
+                Error::from(error).into()
+            }
+        }
+    )*};
+}
+
+failed_from!(ApplyError, AuthError, Failure, Loading, OverBudget, Rejection);
+
+impl From<Failed> for Error {
+    fn from(failed: Failed) -> Self {
+        failed.error
+    }
+}
+
+/// The outcome of an operation.
+pub type Result<T, E = Error> = std::result::Result<Revisioned<T>, Failed<E>>;

@@ -11,16 +11,15 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use parking_lot::Mutex;
 use raftkv_base::blocking;
 use raftkv_base::rare_paths::{Threshold, count_reached};
 use raftkv_memory_budget::{Account, Charge, SMALL_BYTES_MAX};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Caller, Error, KeyEntry, Revisioned, Service, Status};
-use crate::state::{ApplyError, Cost, Denial, Requirement, State, WorkLimit};
-use crate::state_machine::Store;
+use super::{Caller, Error, Failed, KeyEntry, Revisioned, Service, Status};
+use crate::state::{Cost, Denial, Requirement, State, WorkLimit};
+use crate::state_machine::{Loading, Store};
 
 /// The limit of a read under the store's lock. It covers a page of 1,000 keys, or the largest
 /// value.
@@ -40,16 +39,16 @@ pub(super) struct Guarded<'a> {
 
 impl<'a> Guarded<'a> {
     /// Returns the state if the caller meets the requirement.
-    pub fn require(self, requirement: Requirement<'_>) -> Result<&'a State, ApplyError> {
+    pub fn require(self, requirement: Requirement<'_>) -> Result<&'a State, Failed> {
         self.session.authorize_in(self.state, requirement)?;
         Ok(self.state)
     }
 }
 
 /// A read of the state that stops when its work limit is used up.
-pub(super) trait Read<T>: Fn(Guarded<'_>, &WorkLimit) -> Result<T, ApplyError> + Send + Sync + 'static {}
+pub(super) trait Read<T>: Fn(Guarded<'_>, &WorkLimit) -> Result<T, Failed> + Send + Sync + 'static {}
 
-impl<T, F: Fn(Guarded<'_>, &WorkLimit) -> Result<T, ApplyError> + Send + Sync + 'static> Read<T> for F {}
+impl<T, F: Fn(Guarded<'_>, &WorkLimit) -> Result<T, Failed> + Send + Sync + 'static> Read<T> for F {}
 
 /// Which writes a read must include.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,21 +64,15 @@ pub enum Consistency {
 pub struct Session<'a> {
     pub(super) service: &'a Service,
     pub(super) caller: &'a Caller,
-    pub(super) denial_note: Option<&'a DenialNote>,
     /// When the current write arrived. Only a write with an idempotency key has an age limit.
     pub(super) received_at: Option<Instant>,
 }
-
-/// The permission that the caller lacked when a request was last denied. See
-/// [`Session::noting_denials`].
-#[derive(Debug, Default)]
-pub struct DenialNote(pub(super) Mutex<Option<String>>);
 
 impl Service {
     /// Returns the operations for this caller.
     pub fn session<'a>(&'a self, caller: &'a Caller) -> Session<'a> {
         caller.account.touch();
-        Session { service: self, caller, denial_note: None, received_at: None }
+        Session { service: self, caller, received_at: None }
     }
 }
 
@@ -107,17 +100,12 @@ impl<'a> Session<'a> {
         Revisioned { header: self.service.position(), value }
     }
 
-    /// Returns an error with the current position of this member.
-    pub(super) fn reject(&self, error: impl Into<Error>) -> Revisioned<Error> {
-        self.now(error.into())
-    }
-
     /// Checks that the caller may do something. Before it denies a request, the member catches up,
     /// because another member may just have granted the permission.
     ///
     /// The operations of a session make their own checks. A front end calls this to reject a
     /// request before it reads the body, or for a request that needs no session.
-    pub async fn authorize(&self, requirement: Requirement<'_>) -> Result<(), Revisioned<Error>> {
+    pub async fn authorize(&self, requirement: Requirement<'_>) -> Result<(), Failed> {
         if self.check(requirement).is_ok() {
             return Ok(());
         }
@@ -128,12 +116,10 @@ impl<'a> Session<'a> {
             self.wait_for(Consistency::Linearizable).await?;
         }
         let Err(denial) = self.check(requirement) else { return Ok(()) };
-        self.service.log.read_stale(|store| {
-            if let Ok(state) = store.loaded() {
-                self.note_denial(state, requirement);
-            }
-        });
-        Err(self.reject(self.deny(denial, requirement)))
+        Err(self.service.log.read_stale(|store| match store.loaded() {
+            Ok(state) => self.denied_in(state, denial, requirement),
+            Err(Loading) => self.deny(denial, requirement).into(),
+        }))
     }
 
     /// Assigns the connection to the caller's user if the login is valid, as each authorized
@@ -163,26 +149,24 @@ impl<'a> Session<'a> {
     }
 
     /// Returns whether this member cannot tell yet what the caller may do. See
-    /// [`Service::lacks_users`].
+    /// [`AuthOptions::lacks_users`](super::AuthOptions::lacks_users).
     fn must_wait_for_users(&self) -> bool {
         self.service.lacks_users.load(Ordering::Acquire) && !self.caller.has_root_certificate()
     }
 
     /// Checks that the caller may do something in `state`, and records a denial.
-    pub(super) fn authorize_in(&self, state: &State, requirement: Requirement<'_>) -> Result<(), ApplyError> {
-        let Err(denial) = self.caller.authorize(state, requirement) else { return Ok(()) };
-        self.note_denial(state, requirement);
-        Err(self.deny(denial, requirement))
+    pub(super) fn authorize_in(&self, state: &State, requirement: Requirement<'_>) -> Result<(), Failed> {
+        self.caller.authorize(state, requirement).map_err(|denial| self.denied_in(state, denial, requirement))
     }
 
     /// Runs a lookup on the local store. Writes wait until it returns.
-    pub(super) fn read_local<T>(&self, read: impl FnOnce(Guarded<'_>) -> Result<T, ApplyError>) -> super::Result<T> {
-        self.read_store(|store| Ok(read(Guarded { state: store.loaded()?, session: *self })?))
+    pub(super) fn read_local<T>(&self, read: impl FnOnce(Guarded<'_>) -> Result<T, Failed>) -> super::Result<T> {
+        self.read_store(|store| read(Guarded { state: store.loaded()?, session: *self }))
     }
 
     /// Runs `read` under the store's lock, and adds the store's position to its result. It checks
     /// no permission.
-    pub(super) fn read_store<T>(&self, read: impl FnOnce(&Store) -> Result<T, Error>) -> super::Result<T> {
+    pub(super) fn read_store<T>(&self, read: impl FnOnce(&Store) -> Result<T, Failed>) -> super::Result<T> {
         self.service
             .log
             .read_stale(|store| Revisioned { header: self.service.header(store), value: read(store) })
@@ -198,11 +182,11 @@ impl<'a> Session<'a> {
     /// short read, or if its result has to wait for memory.
     pub(super) fn read_short<T>(
         &self,
-        read: impl FnOnce(Guarded<'_>, &WorkLimit) -> Result<T, ApplyError>,
+        read: impl FnOnce(Guarded<'_>, &WorkLimit) -> Result<T, Failed>,
     ) -> Option<super::Result<T>> {
         let work_limit = WorkLimit::new(Cost { keys: SHORT_READ_KEYS.get(), bytes: SHORT_READ_BYTES.get() });
         match self.read_local(|state| read(state, &work_limit)) {
-            Err(Revisioned { value: Error::Apply(error), .. }) if error.exceeds_work_limit() => None,
+            Err(Failed { error: Error::Apply(error), .. }) if error.exceeds_work_limit() => None,
             result if self.account().has_space(RESULT_COPIES * work_limit.spent().bytes) => Some(result),
             Ok(_) | Err(_) => None,
         }
@@ -218,7 +202,7 @@ impl<'a> Session<'a> {
     pub(super) async fn read_long_charged<T: Send + 'static>(
         &self,
         read: impl Read<T>,
-    ) -> Result<(Revisioned<T>, Charge), Revisioned<Error>> {
+    ) -> Result<(Revisioned<T>, Charge), Failed> {
         let service = self.service.clone();
         let caller = self.caller.clone();
         let read = Arc::new(read);
@@ -233,19 +217,16 @@ impl<'a> Session<'a> {
             }
             // The budget is exhausted. Free the result, wait for the memory, and read again.
             drop(result);
-            charge.grow(bytes).await.map_err(|error| session.reject(error))?;
+            charge.grow(bytes).await?;
             let (result, bytes) = session.read_copy(read).await?;
             charge.resize(bytes);
-            Ok::<(_, Charge), Revisioned<Error>>((result, charge))
+            Ok::<(_, Charge), Failed>((result, charge))
         });
         blocking::finished(AbortOnDropHandle::new(task)).await
     }
 
     /// Returns the result of a long read, and the memory that it needs.
-    async fn read_copy<T: Send + 'static>(
-        &self,
-        read: Arc<impl Read<T>>,
-    ) -> Result<(Revisioned<T>, usize), Revisioned<Error>> {
+    async fn read_copy<T: Send + 'static>(&self, read: Arc<impl Read<T>>) -> Result<(Revisioned<T>, usize), Failed> {
         count_reached("service: a long read uses a copy of the state");
         let permit = self.service.long_reads.acquire(self.account()).await;
         let turn = self.service.defragmentation.clone().read_owned().await;
@@ -256,7 +237,7 @@ impl<'a> Session<'a> {
         let caller = self.caller.clone();
         blocking::run(move || {
             let _held = (permit, turn);
-            let session = Session { service: &service, caller: &caller, denial_note: None, received_at: None };
+            let session = Session { service: &service, caller: &caller, received_at: None };
             // This thread also drops the copy, which may be the last owner of a million keys.
             let result = copy.map(|state| read(Guarded { state: &state, session }, &work_limit)).split()?;
             Ok((result, RESULT_COPIES * work_limit.spent().bytes))
@@ -265,12 +246,10 @@ impl<'a> Session<'a> {
     }
 
     /// Waits at a read barrier if the read must be linearizable.
-    pub(super) async fn wait_for(&self, consistency: Consistency) -> Result<(), Revisioned<Error>> {
+    pub(super) async fn wait_for(&self, consistency: Consistency) -> Result<(), Failed> {
         match consistency {
-            Consistency::Linearizable => self.service.caught_up().await.map_err(|error| self.reject(error)),
-            Consistency::Stale => {
-                self.service.log.check_stale_read().await.map_err(|why| self.reject(Error::NotApplied(why)))
-            }
+            Consistency::Linearizable => Ok(self.service.caught_up().await?),
+            Consistency::Stale => Ok(self.service.log.check_stale_read().await?),
         }
     }
 }
@@ -309,7 +288,7 @@ mod tests {
             .session()
             .read_stale(vec![Block { when, then: vec![get; 1100], or_else: Vec::new() }])
             .await;
-        assert_eq!(read.unwrap_err().value, Error::TxnTooLarge);
+        assert_eq!(read.unwrap_err().error, Error::TxnTooLarge);
     }
 
     #[tokio::test]

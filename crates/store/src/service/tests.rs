@@ -30,8 +30,8 @@ fn user(name: &str) -> Caller {
 
 /// Runs a client of a new, healthy cluster with authentication.
 async fn as_root(client: impl AsyncFnOnce(Session<'_>)) {
-    let mut member = Member::start();
-    let (service, root) = (member.service.clone().auth_in_new_cluster(true), user(ROOT));
+    let mut member = Member::start_with_auth();
+    let (service, root) = (member.service.clone(), user(ROOT));
     member.serve(service.caught_up(), Member::commit).await.unwrap();
     member.serve(client(service.session(&root)), Member::commit).await;
 }
@@ -43,8 +43,8 @@ async fn add_user(root: Session<'_>, name: &str) -> Caller {
 
 #[tokio::test]
 async fn new_member_admits_only_root_until_caught_up() {
-    let mut member = Member::start();
-    let service = member.service.clone().lacks_users(true);
+    let mut member = Member::start_without_users();
+    let service = member.service.clone();
     let callers = [user(ROOT), user("app"), Caller { login: None, ..user(ROOT) }];
     let sessions = callers.each_ref().map(|caller| service.session(caller));
     let admitted = || sessions.map(|session| session.is_permitted(Requirement::User));
@@ -60,8 +60,8 @@ async fn new_member_admits_only_root_until_caught_up() {
 #[test]
 fn race_with_catching_up_admits_no_stranger() {
     explore(|| {
-        let mut member = Member::start();
-        let service = member.service.clone().lacks_users(true);
+        let mut member = Member::start_without_users();
+        let service = member.service.clone();
         let asked = service.clone();
         let stranger = spawn(move || asked.session(&caller()).is_permitted(Requirement::User));
         let caught_up = member.serve(service.caught_up(), |member, barrier| {
@@ -102,7 +102,7 @@ async fn hash_of_many_keys_identifies_the_revision() {
         }
         assert_eq!(root.hash(Some(2)).await.unwrap().value, hashes[0]);
         let future = Error::Apply(ApplyError::FutureRevision { revision: 42, newest: 41 });
-        assert_eq!(root.hash(Some(42)).await.unwrap_err().value, future);
+        assert_eq!(root.hash(Some(42)).await.unwrap_err().error, future);
     })
     .await;
 }
@@ -134,7 +134,7 @@ async fn stale_read_on_stopped_member_is_rejected() {
     let (service, caller) = (member.service.clone(), caller());
     drop(member);
     let read = service.session(&caller).get(b"k", None, Stale).await;
-    assert_eq!(read.unwrap_err().value, Error::NotApplied(Rejection::Stopping));
+    assert_eq!(read.unwrap_err().error, Error::NotApplied(Rejection::Stopping));
 }
 
 /// This member has revision 2, and the cluster has revision 3.
@@ -186,7 +186,7 @@ async fn lease_is_listed_and_renewed_until_revoked() {
         assert_eq!(root.renew(7).await.unwrap().value, 90_000);
         root.revoke(7, None).await.unwrap();
         assert_eq!(root.lease(7, false).await.unwrap().value, None);
-        assert_eq!(root.renew(7).await.unwrap_err().value, Error::Apply(ApplyError::LeaseNotFound(7)));
+        assert_eq!(root.renew(7).await.unwrap_err().error, Error::Apply(ApplyError::LeaseNotFound(7)));
     })
     .await;
 }
@@ -203,8 +203,8 @@ async fn lease_hides_owner_and_keys_from_other_users() {
         let app = root.service.session(&app);
         let status = app.lease(held.lease, false).await.unwrap().value.unwrap();
         assert_eq!((status.owner, status.keys.len()), (None, 0));
-        assert_eq!(app.lease(held.lease, true).await.unwrap_err().value, FORBIDDEN);
-        assert_eq!(app.leases().await.unwrap_err().value, FORBIDDEN);
+        assert_eq!(app.lease(held.lease, true).await.unwrap_err().error, FORBIDDEN);
+        assert_eq!(app.leases().await.unwrap_err().error, FORBIDDEN);
     })
     .await;
 }
@@ -261,7 +261,7 @@ async fn waiter_that_lost_its_place_gets_no_lock() {
                 root.try_lock(b"job", 7, Bytes::new(), WAIT).await.unwrap();
             }
             root.unlock(&first.key, None).await.unwrap();
-            let error = timeout(WAIT, waiter).await.unwrap().unwrap_err().value;
+            let error = timeout(WAIT, waiter).await.unwrap().unwrap_err().error;
             assert_eq!(error, Error::Apply(ApplyError::LeaseNotFound(7)));
         })
         .await;
@@ -306,7 +306,7 @@ async fn auth_change_beyond_a_limit_is_rejected() {
         }
         for bytes in [0, PASSWORD_BYTES_MAX + 1] {
             assert_eq!(
-                root.hash_password(&"x".repeat(bytes)).await.unwrap_err().value,
+                root.hash_password(&"x".repeat(bytes)).await.unwrap_err().error,
                 Error::InvalidPassword { max: 1024 }
             );
         }
@@ -324,14 +324,14 @@ async fn only_root_reads_other_users_and_roles() {
         assert_eq!(root.roles().await.unwrap().value[0].0, "reader");
         let implied = root.role(ROOT).await.unwrap().value;
         assert_eq!(implied.permissions()[&Bounds::of(&KeyRange::ALL)], Access::ReadWrite);
-        assert_eq!(root.role("other").await.unwrap_err().value, Error::Apply(AuthError::RoleNotFound.into()));
+        assert_eq!(root.role("other").await.unwrap_err().error, Error::Apply(AuthError::RoleNotFound.into()));
 
         assert_eq!([root, app].map(|session| session.is_permitted(Requirement::Root)), [true, false]);
         assert_eq!(app.auth_status(Stale).await.unwrap().value, AuthStatus { is_enabled: true, version: 3 });
         assert!(app.user("app").await.unwrap().value.roles.is_empty());
-        assert_eq!(app.user(ROOT).await.unwrap_err().value, FORBIDDEN);
-        assert_eq!(app.role("reader").await.unwrap_err().value, FORBIDDEN);
-        assert_eq!(app.users().await.unwrap_err().value, FORBIDDEN);
+        assert_eq!(app.user(ROOT).await.unwrap_err().error, FORBIDDEN);
+        assert_eq!(app.role("reader").await.unwrap_err().error, FORBIDDEN);
+        assert_eq!(app.users().await.unwrap_err().error, FORBIDDEN);
     })
     .await;
 }
@@ -358,19 +358,19 @@ async fn denials_catch_up_once_and_only_with_a_login() {
 
 #[tokio::test(start_paused = true)]
 async fn write_after_lost_auth_bootstrap_is_not_applied() {
-    let mut member = Member::start();
-    let (service, caller) = (member.service.clone().auth_in_new_cluster(true), caller());
+    let mut member = Member::start_with_auth();
+    let (service, caller) = (member.service.clone(), caller());
     let written = member.serve(service.session(&caller).put(b"k", b"v"), |_, _| {}).await;
-    assert_eq!(written.unwrap_err().value, Error::NotApplied(Rejection::NoLeader));
+    assert_eq!(written.unwrap_err().error, Error::NotApplied(Rejection::NoLeader));
 }
 
 #[tokio::test(start_paused = true)]
 async fn rejected_auth_bootstrap_reports_its_reason() {
-    let mut member = Member::start();
-    let (service, caller) = (member.service.clone().auth_in_new_cluster(true), caller());
+    let mut member = Member::start_with_auth();
+    let (service, caller) = (member.service.clone(), caller());
     let session = service.session(&caller);
     let written = member.serve(session.put(b"k", b"v"), Member::reject_for_full_disk);
-    assert_eq!(written.await.unwrap_err().value, Error::NotApplied(Rejection::DiskFull { member: MemberId(1) }));
+    assert_eq!(written.await.unwrap_err().error, Error::NotApplied(Rejection::DiskFull { member: MemberId(1) }));
 }
 
 #[tokio::test]

@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, watch};
 use crate::command::Envelope;
 use crate::state::{Results, State};
 use crate::state_machine::Store;
-use crate::{Caller, Leadership, Membership, Service, Session};
+use crate::{AuthOptions, Caller, EnableAuth, Leadership, Membership, Service, Session};
 
 /// Returns a caller with a memory budget of its own.
 pub fn caller() -> Caller {
@@ -46,10 +46,26 @@ pub struct Member {
 impl Member {
     /// Returns a member with an empty store.
     pub fn start() -> Self {
+        Member::start_with(AuthOptions::default())
+    }
+
+    /// Returns a member that enables authentication before it serves its first request.
+    pub fn start_with_auth() -> Self {
+        Member::start_with(AuthOptions { enable: EnableAuth::InNewCluster, ..AuthOptions::default() })
+    }
+
+    /// Returns a member that has yet to receive the users of its cluster.
+    pub fn start_without_users() -> Self {
+        Member::start_with(AuthOptions { lacks_users: true, ..AuthOptions::default() })
+    }
+
+    /// Returns a member with an empty store and these options.
+    pub fn start_with(auth: AuthOptions) -> Self {
         let applier = Applier::new(Store::from(State::bootstrapped(1)));
         let (sender, requests) = mpsc::channel(16);
         let (_, leadership) = watch::channel(Leadership::default());
-        let service = Service::new(MemberId(1), Handle::new(sender, leadership, applier.view(), Vec::new()), 1);
+        let service =
+            Service::with_auth(MemberId(1), Handle::new(sender, leadership, applier.view(), Vec::new()), 1, auth);
         Member { applier, service, caller: caller(), requests }
     }
 

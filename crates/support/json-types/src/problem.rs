@@ -1,5 +1,7 @@
 //! The body of an error response.
 
+use std::fmt;
+
 use serde::{Deserialize, Serialize};
 
 /// Why a request has failed, as RFC 9457 problem details.
@@ -23,6 +25,27 @@ pub struct Problem {
     pub title: String,
     /// Always `about:blank`.
     pub r#type: String,
+}
+
+/// The outcome with which an error message starts, as in `not applied: the store is full`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StatedOutcome {
+    /// The write was not applied, and never will be.
+    NotApplied,
+    /// The read was not served.
+    NotRead,
+    /// The write may have been applied, or may still be.
+    Unknown,
+}
+
+impl fmt::Display for StatedOutcome {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            StatedOutcome::NotApplied => "not applied",
+            StatedOutcome::NotRead => "not read",
+            StatedOutcome::Unknown => "outcome unknown",
+        })
+    }
 }
 
 #[cfg(feature = "schema")]

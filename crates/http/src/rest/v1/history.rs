@@ -119,9 +119,11 @@ impl ApiRequest<'_> {
         match self.kv.revision_at(keys, moment).await {
             Ok(found) => Ok(Some(found.value)),
             // The moment is older than the store, whose history still has every change.
-            Err(Revisioned { value: Error::BeforeHistory(oldest), .. }) if oldest.revision == 1 => Ok(Some(1)),
+            Err(raftkv_store::Failed { error: Error::BeforeHistory(oldest), .. }) if oldest.revision == 1 => {
+                Ok(Some(1))
+            }
             // The revision is no longer readable, but the changes after it may be.
-            Err(Revisioned { value: Error::BeforeHistory(oldest), .. })
+            Err(raftkv_store::Failed { error: Error::BeforeHistory(oldest), .. })
                 if moment == Moment::Revision(oldest.revision - 1) =>
             {
                 Ok(Some(oldest.revision - 1))

@@ -111,7 +111,7 @@ pub async fn respond(mut request: ApiRequest<'_>, path: &str) -> HandlerResult {
 async fn get(mut request: ApiRequest<'_>, id: MemberId) -> HandlerResult {
     let Revisioned { header, value: members } = members(&mut request).await?;
     let Some(member) = members.iter().find(|member| member.status.id == id) else {
-        return Err(ApiError::new(StatusCode::NOT_FOUND, format!("there is no member {id}")).header(header));
+        return Err(ApiError::new(StatusCode::NOT_FOUND, format!("there is no member {id}")));
     };
     Ok(Success::json(header, &describe(member, request.client.is_tls)))
 }
@@ -129,8 +129,8 @@ async fn put(mut request: ApiRequest<'_>, id: MemberId) -> HandlerResult {
     };
     match changed {
         Ok(done) => Ok(Success::done(done.header)),
-        Err(Revisioned { header, value: ChangeFailure::Conflict(Conflict::NoMember(_)) }) if must_exist => {
-            Err(ApiError::new(StatusCode::PRECONDITION_FAILED, format!("there is no member {id}")).header(header))
+        Err(failed) if must_exist && matches!(failed.error, ChangeFailure::Conflict(Conflict::NoMember(_))) => {
+            Err(ApiError::new(StatusCode::PRECONDITION_FAILED, format!("there is no member {id}")))
         }
         Err(failure) => Err(ApiError::change(failure)),
     }

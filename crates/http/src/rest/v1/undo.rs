@@ -6,7 +6,7 @@ use futures_util::Stream;
 use hyper::StatusCode;
 use raftkv_front_end::http::error::ApiError;
 use raftkv_front_end::http::response::{ResponseBody, StreamAborted};
-use raftkv_json_types::UndoLine;
+use raftkv_json_types::{StatedOutcome, UndoLine};
 use raftkv_store::undo::{Leased, Policy, Reason};
 use raftkv_store::{Error, KeyRange, RunningUndo, Undo, UndoError};
 
@@ -69,8 +69,8 @@ fn lines(mut running: RunningUndo, revision: u64) -> impl Stream<Item = Result<B
 }
 
 fn explain(error: UndoError, revision: u64) -> ApiError {
-    const REPEAT: &str = "Repeat the request to finish the undo";
-    let rejected = |status, advice: &str| ApiError::new(status, format!("not applied: {error}{advice}"));
+    const REPEAT: &str = ". Repeat the request to finish the undo";
+    let rejected = |status, advice: &str| ApiError::new(status, error.to_string()).not_applied().advise(advice);
     match &error {
         UndoError::NoKeys => rejected(StatusCode::NOT_FOUND, "; see /v1/history"),
         UndoError::Blocked(blocked) => {
@@ -86,13 +86,18 @@ fn explain(error: UndoError, revision: u64) -> ApiError {
             rejected(StatusCode::CONFLICT, &advice).with_code("history_too_small")
         }
         UndoError::Conflict => rejected(StatusCode::CONFLICT, "; exclude_changed=true leaves out such keys"),
-        UndoError::Store(Error::Unknown) => ApiError::new(StatusCode::GATEWAY_TIMEOUT, format!("{error}. {REPEAT}")),
-        UndoError::Store(error) => ApiError::write_failed(*error),
+        UndoError::Store(failed) if failed.error == Error::Unknown => {
+            ApiError::new(StatusCode::GATEWAY_TIMEOUT, failed.error.reason())
+                .stating(StatedOutcome::Unknown)
+                .advise(REPEAT)
+        }
+        UndoError::Store(failed) => ApiError::write(failed.clone()),
         UndoError::Incomplete { cause, .. } => {
             let advice = if let UndoError::Conflict = **cause { ", with exclude_changed=true" } else { "" };
-            // Clients search the text for "not applied", which holds only for the last transaction.
-            let reason = format!("{error}. {REPEAT}{advice}").replace("not applied: ", "");
-            ApiError::new(StatusCode::GATEWAY_TIMEOUT, reason).with_code("undo_incomplete")
+            ApiError::new(StatusCode::GATEWAY_TIMEOUT, error.to_string())
+                .advise(REPEAT)
+                .advise(advice)
+                .with_code("undo_incomplete")
         }
     }
 }

@@ -109,7 +109,7 @@ async fn resume_position(
     };
     match kv.check_cluster_id(cluster_id).await {
         Ok(_) => Ok(Some(position)),
-        Err(error) if initial && error.value == store::Error::AnotherCluster => Ok(None),
+        Err(error) if initial && error.error == store::Error::AnotherCluster => Ok(None),
         Err(error) => Err(ApiError::read(error)),
     }
 }
@@ -329,7 +329,7 @@ fn encode_error(error: store::Error) -> Bytes {
     if error.status == StatusCode::SERVICE_UNAVAILABLE {
         return RECONNECT.into();
     }
-    let message = WatchMessage::Error(WatchError { code: error.code().to_owned(), detail: error.reason.into_owned() });
+    let message = WatchMessage::Error(WatchError { code: error.code().to_owned(), detail: error.message() });
     let mut text = Vec::new();
     write_message(&mut text, None, &message);
     text.into()

@@ -8,7 +8,6 @@
 //! find that member 3 still accepts plaintext, and only watch. Member 3 finds no such voter, and
 //! enables authentication before it serves its first request.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -17,25 +16,47 @@ use tokio::time::sleep;
 use tracing::{debug, info, warn};
 
 use crate::command::{AuthChange, Command, ROOT};
-use crate::service::{Error, Service, wait_until};
+use crate::service::{Error, LoginPolicy, Service, wait_until};
 use crate::settings::{SharedSettings, requires_tls};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
+/// How a member starts out with authentication.
+#[derive(Debug, Clone, Copy)]
+pub struct AuthOptions {
+    /// When the member turns authentication on.
+    pub enable: EnableAuth,
+    /// Whether the member has yet to receive the cluster's users. Authentication is off in the
+    /// member's empty store, and may be off in the old states that the member replays. So clients
+    /// must wait until the member has [caught up](Service::caught_up) once.
+    pub lacks_users: bool,
+    /// The rules for passwords and tokens.
+    pub logins: LoginPolicy,
+    /// Limits the memory of concurrent password hashing. Each hash takes up to 19 MiB. One hash can
+    /// always run, even if it exceeds the limit.
+    pub hashing_bytes_max: u64,
+}
+
+impl Default for AuthOptions {
+    fn default() -> Self {
+        let logins = LoginPolicy::default();
+        AuthOptions { enable: EnableAuth::Never, lacks_users: false, logins, hashing_bytes_max: u64::MAX }
+    }
+}
+
+/// When a member turns authentication on without an operator.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EnableAuth {
+    /// Only an operator turns it on.
+    Never,
+    /// A new cluster starts with authentication on, and with `root` without a password.
+    InNewCluster,
+    /// An existing store also gets it, as soon as no other voter accepts plaintext. The caller must
+    /// spawn [`Service::secure_store`].
+    InExistingStore,
+}
+
 impl Service {
-    /// Sets whether a new cluster starts with authentication on, and with `root` without a
-    /// password.
-    pub fn auth_in_new_cluster(self, is_enabled: bool) -> Self {
-        Service { may_bootstrap_auth: Arc::new(is_enabled.into()), ..self }
-    }
-
-    /// Makes this member enable authentication in an existing store, as soon as no other voter
-    /// accepts plaintext. The caller must also spawn [`Service::secure_store`].
-    pub fn auth_in_existing_store(self) -> Self {
-        // Even a stale read must wait for the decision.
-        Service { is_being_secured: Arc::new(true.into()), ..self }.auth_in_new_cluster(true).lacks_users(true)
-    }
-
     /// Returns once this member has seen authentication on, and enables it if its turn comes.
     ///
     /// `on_announced` runs as soon as a restart may forget this task: authentication is on, or the

@@ -61,9 +61,9 @@ pub(crate) struct Logins {
 }
 
 impl Logins {
-    pub fn new(LoginPolicy { hasher, token_ttl }: LoginPolicy, hashing_bytes: u64) -> Arc<Self> {
+    pub fn new(LoginPolicy { hasher, token_ttl }: LoginPolicy, hashing_bytes: u64) -> Self {
         let passwords = Passwords::new(hasher, hashing_bytes);
-        Arc::new(Logins { passwords, token_ttl, tokens: Mutex::default(), revoked: watch::Sender::default() })
+        Logins { passwords, token_ttl, tokens: Mutex::default(), revoked: watch::Sender::default() }
     }
 
     /// Wakes the idle streams whose login may have ended. A busy stream checks its login with each
@@ -172,10 +172,10 @@ impl Session<'_> {
     /// Verifies a password, and returns a new token for its user.
     pub async fn issue_token(&self, user: &str, password: &str, last: &LastPassword) -> Result<String> {
         if !self.service.is_auth_enabled() && !self.auth_status(Consistency::Linearizable).await?.value.is_enabled {
-            return Err(self.reject(Error::Apply(AuthError::NotEnabled.into())));
+            return Err(AuthError::NotEnabled.into());
         }
         let credentials = Credentials::Password { user: user.as_bytes(), password: password.as_bytes(), last };
-        let caller = self.log_in(credentials).await.map_err(|error| self.reject(error))?;
+        let caller = self.log_in(credentials).await?;
 
         let mut token = raftkv_base::hex(&random_bytes());
         if let Some(TokenTtl::SinceLogin(ttl)) = self.service.logins.token_ttl {

@@ -1,6 +1,6 @@
 //! Authentication and the management of users. The store decides what a user may do.
 
-mod enable;
+pub mod enable;
 pub(super) mod login;
 pub(super) mod passwords;
 pub(super) mod policy;

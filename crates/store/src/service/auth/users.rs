@@ -67,16 +67,16 @@ impl Session<'_> {
         self.authorize(Requirement::RootTo("set a password")).await?;
         let max = self.service.logins.passwords.hasher.password_bytes_max();
         if !(1..=max).contains(&password.len()) {
-            return Err(self.reject(Error::InvalidPassword { max }));
+            return Err(Error::InvalidPassword { max }.into());
         }
-        let hash = self.service.logins.passwords.hash(self.caller.address.ip(), password.as_bytes()).await;
-        self.now(hash).split()
+        let hash = self.service.logins.passwords.hash(self.caller.address.ip(), password.as_bytes()).await?;
+        Ok(self.now(hash))
     }
 
     /// Changes users or roles.
     pub async fn change_auth(&self, change: AuthChange) -> Result<()> {
         self.authorize(Requirement::RootTo(&change.to_string())).await?;
-        validate(&change).map_err(|error| self.reject(error))?;
+        validate(&change)?;
         Ok(self.write(Command::Auth(change.into()), None).await?.map(drop))
     }
 }

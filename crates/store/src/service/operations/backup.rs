@@ -70,7 +70,7 @@ impl Session<'_> {
     ) -> Result<Backup> {
         self.authorize(Requirement::RootTo("download a backup")).await?;
         let _turn = self.service.downloads.clone().acquire_owned().await.expect("the semaphore is never closed");
-        let mut backup = begin.await.map_err(|error| self.reject(error))?;
+        let mut backup = begin.await?;
         // Check again, because the caller may have lost the role during the wait.
         self.authorize(Requirement::RootTo("download a backup")).await?;
 

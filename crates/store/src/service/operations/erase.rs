@@ -7,7 +7,7 @@ use raftkv_log::internal;
 use raftkv_log::status::Erasure;
 use tokio::time::{Instant, sleep};
 
-use crate::service::{Consistency, Error, Result, Session};
+use crate::service::{Consistency, Result, Session};
 use crate::state::{KEPT_MILLIS, Requirement, State};
 
 /// How long an erasure waits for the stored results to expire, and for the upload of the journal.
@@ -29,7 +29,7 @@ impl Session<'_> {
         self.authorize(Requirement::RootTo("defragment")).await?;
         let log = &self.service.log;
         let index = log.read_stale(|store| store.last_change.index);
-        self.now(internal::take_snapshot(log, index).await.map_err(Error::NotApplied)).split()
+        Ok(self.now(internal::take_snapshot(log, index).await?))
     }
 
     /// Erases from this member's files the values that have been deleted and compacted so far,
@@ -52,14 +52,14 @@ impl Session<'_> {
                 });
             }
         }
-        let node = self.service.status().await.map_err(|error| self.reject(error))?.node;
+        let node = self.service.status().await?.node;
         remaining.extend(node.set_aside.iter().map(|dir| format!("it has a copy of older data; delete {dir}")));
         Ok(self.now(Erasure { member: node.id, remaining }))
     }
 
     /// Replaces this member's files as far as it can. Returns whether all older files are gone.
     async fn erase_files(&self) -> Result<bool> {
-        self.now(internal::erase_files(&self.service.log).await.map_err(Error::NotApplied)).split()
+        Ok(self.now(internal::erase_files(&self.service.log).await?))
     }
 
     /// Catches up, and then waits until the stored results and the journal records that exist now

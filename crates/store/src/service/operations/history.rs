@@ -18,8 +18,7 @@ impl Session<'_> {
     pub async fn revision_at(&self, keys: &KeyRange<'_>, moment: Moment) -> Result<u64> {
         self.wait_for(Consistency::Linearizable).await?;
         let now_millis = self.service.now().unix_millis;
-        // The outer result has the store's errors, and the inner one those of the service.
-        let found = self.read_local(|state| {
+        self.read_local(|state| {
             let state = state.require(Requirement::Read(keys))?;
             let revision = match moment {
                 Moment::Revision(revision) if revision < state.compacted() => None,
@@ -28,20 +27,19 @@ impl Session<'_> {
                     Some(revision)
                 }
                 Moment::UnixMillis(millis) if millis > now_millis + FUTURE_MILLIS_MAX => {
-                    return Ok(Err(Error::FutureTime { now_millis }));
+                    return Err(Error::FutureTime { now_millis }.into());
                 }
                 Moment::UnixMillis(millis) => state.revision_at(millis),
             };
-            Ok(revision.ok_or(Error::BeforeHistory(state.oldest_moment())))
-        })?;
-        found.split()
+            Ok(revision.ok_or(Error::BeforeHistory(state.oldest_moment()))?)
+        })
     }
 
     /// Returns whether a deletion of `keys` and its undo would both fit into the history.
     pub async fn history_holds_deletion(&self, keys: KeyRange<'static>) -> Result<bool> {
         self.wait_for(Consistency::Linearizable).await?;
         self.read(move |state: Guarded<'_>, work_limit: &WorkLimit| {
-            state.require(Requirement::Write(&keys))?.history_holds_deletion(&keys, work_limit)
+            Ok(state.require(Requirement::Write(&keys))?.history_holds_deletion(&keys, work_limit)?)
         })
         .await
     }

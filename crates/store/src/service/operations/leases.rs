@@ -13,7 +13,7 @@ use super::writes::unexpected;
 use crate::command::{Command, OPEN_LEASES_FORMAT};
 use crate::service::renewals::LeaseRequest;
 use crate::service::session::Guarded;
-use crate::service::{Consistency, Error, Result, Session, StoreTime};
+use crate::service::{Consistency, Result, Session, StoreTime};
 use crate::state::{ApplyError, Expiry, KeyEntry, Output, Requirement, WorkLimit};
 
 /// Memory for a lease ID in a response.
@@ -78,7 +78,7 @@ impl Session<'_> {
             self.authorize(Requirement::Command(&Command::Renew { leases: leases.to_vec() })).await?;
         }
         let request = LeaseRequest::Renew { identity: self.caller.identity(), leases: leases.to_vec() };
-        let ttls = request.send(&self.service.log).await.map_err(|failure| self.reject(failure))?;
+        let ttls = request.send(&self.service.log).await?;
         Ok(self.now(ttls))
     }
 
@@ -97,7 +97,7 @@ impl Session<'_> {
     /// TTL to try another member.
     pub async fn renew_in_log(&self, leases: Vec<u64>) -> Result<Vec<Option<u64>>> {
         if is_disk_hung(&self.service.log) {
-            return Err(self.reject(Error::NotApplied(Rejection::DiskHung)));
+            return Err(Rejection::DiskHung.into());
         }
         let may_open = command_format(&self.service.log) >= OPEN_LEASES_FORMAT.into();
         let command = if may_open { Command::OpenLeases { leases } } else { Command::Renew { leases } };
@@ -156,9 +156,9 @@ impl Session<'_> {
             Ok(left) if left[0].is_some() => return Ok(self.now(left[0])),
             // The lease was closed or revoked meanwhile.
             Ok(_) => self.wait_for(Consistency::Linearizable).await?,
-            Err(Failure::Rejected(rejection)) => return Err(self.reject(Error::NotApplied(rejection))),
+            Err(Failure::Rejected(rejection)) => return Err(rejection.into()),
             // This request changes nothing, so an unknown outcome can be reported as a rejection.
-            Err(Failure::Unknown) => return Err(self.reject(Error::NotApplied(Rejection::NoLeader))),
+            Err(Failure::Unknown) => return Err(Rejection::NoLeader.into()),
         }
         Ok(self.now(None))
     }

@@ -12,7 +12,7 @@ use raftkv_log::Rejection;
 
 use crate::command::Query;
 use crate::service::session::Guarded;
-use crate::service::{Caller, Consistency, Error, Result, Revisioned, Service, Session};
+use crate::service::{Caller, Consistency, Error, Failed, Result, Revisioned, Service, Session};
 use crate::state::{Page, Requirement, WorkLimit};
 use crate::state_machine::{ListAborted, ListCursor, Store};
 
@@ -29,12 +29,12 @@ impl Session<'_> {
             if let Revisioned { header, value: Some(value) } = opened {
                 return Ok(Revisioned { header, value });
             }
-            changes.changed().await.map_err(|_| self.reject(Error::NotApplied(Rejection::Stopping)))?;
+            changes.changed().await.map_err(|_| Rejection::Stopping)?;
         }
     }
 
     /// Returns `None` if the list must wait for the entry that is being applied.
-    fn open_list(&self, store: &Store, query: &Query<'static>) -> std::result::Result<Option<ListParts>, Error> {
+    fn open_list(&self, store: &Store, query: &Query<'static>) -> std::result::Result<Option<ListParts>, Failed> {
         let state = store.loaded()?;
         self.authorize_in(state, Requirement::Read(&query.keys))?;
         let revision = query.revision.unwrap_or(state.revision());

@@ -12,7 +12,7 @@ use raftkv_log::{
 };
 
 use super::shared_call::SharedCall;
-use crate::service::{AuditEvent, AuditOutcome, Consistency, Error, Result, Revisioned, Session};
+use crate::service::{AuditEvent, AuditOutcome, Consistency, Failed, Result, Session};
 use crate::state::Requirement;
 
 /// The requests that this member sends to its peers on behalf of clients. Any user can cause them,
@@ -53,7 +53,7 @@ impl<'a> Session<'a> {
             }
             Consistency::Stale => None,
         };
-        let status = log.status().await.map_err(|rejection| self.reject(Error::NotApplied(rejection)))?;
+        let status = log.status().await?;
         let members = status.members.into_iter().map(|member| ListedMember {
             peer_urls: member.urls.iter().map(|url| log.full_url(url)).collect(),
             leads: status.leader == Some(member.id),
@@ -68,27 +68,27 @@ impl<'a> Session<'a> {
         self.authorize(Requirement::User).await?;
         let log = self.service.log.clone();
         let positions = self.service.peer_reports.positions.run(async move { internal::positions(&log).await }).await;
-        self.now(positions.map_err(Error::NotApplied)).split()
+        Ok(self.now(positions?))
     }
 
     /// Makes all members verify their memory and files, if the caller has the role `root`. It needs
     /// no quorum, and takes as long as reading all files.
     pub async fn verify(&self) -> Result<Verification> {
         self.authorize(Requirement::RootTo("verify the members")).await?;
-        self.now(self.service.log.verify().await.map_err(Error::NotApplied)).split()
+        Ok(self.now(self.service.log.verify().await?))
     }
 
     /// Returns what a new member needs to find the cluster. It needs no quorum.
     pub async fn discovery_report(&self) -> Result<VersionedReport> {
         self.authorize(Requirement::User).await?;
-        self.now(self.service.log.report().await.map(VersionedReport::from).map_err(Error::NotApplied)).split()
+        Ok(self.now(self.service.log.report().await.map(VersionedReport::from)?))
     }
 
     /// Returns the operations that change the members, if the caller has the role `root`.
     ///
     /// These changes bypass the store, which checks the permissions for other writes. So this
     /// member checks the caller itself, after it has caught up with the leader.
-    pub async fn membership(self) -> std::result::Result<Membership<'a>, Revisioned<Error>> {
+    pub async fn membership(self) -> std::result::Result<Membership<'a>, Failed> {
         self.wait_for(Consistency::Linearizable).await?;
         self.authorize(Requirement::RootTo("change the members or the leader")).await?;
         Ok(Membership(self))
@@ -130,7 +130,7 @@ impl Membership<'_> {
     pub async fn add_member(&self, urls: Vec<PeerUrl>, stays_learner: bool) -> Result<MemberId, ChangeFailure> {
         for member in self.current_members().await?.value {
             if let Some(url) = member.urls.into_iter().find(|url| urls.contains(url)) {
-                return Err(self.conflict(Conflict::AddressInUse { url, id: member.id }));
+                return Err(ChangeFailure::Conflict(Conflict::AddressInUse { url, id: member.id }).into());
             }
         }
         self.reconfigure(ClusterChange::Join(JoinRequest { urls, stays_learner, ..JoinRequest::default() })).await
@@ -144,8 +144,7 @@ impl Membership<'_> {
 
     /// Removes an existing member. For a member that was replaced, this keeps it from rejoining.
     pub async fn remove_member(&self, id: MemberId) -> Result<MemberId, ChangeFailure> {
-        let reject = |rejection| self.0.now(ChangeFailure::Rejected(rejection));
-        let report = self.0.service.log.report().await.map_err(reject)?;
+        let report = self.0.service.log.report().await.map_err(ChangeFailure::Rejected)?;
         if !matches!(report, Report::Member(view) if view.replaced.iter().any(|replaced| replaced.member.id == id)) {
             self.existing_member(id).await?;
         }
@@ -155,7 +154,7 @@ impl Membership<'_> {
     /// Promotes an existing learner to a voter.
     pub async fn promote_member(&self, id: MemberId) -> Result<MemberId, ChangeFailure> {
         if self.existing_member(id).await?.value.votes {
-            return Err(self.conflict(Conflict::NotALearner(id)));
+            return Err(ChangeFailure::Conflict(Conflict::NotALearner(id)).into());
         }
         self.reconfigure(ClusterChange::Promote(id)).await
     }
@@ -167,15 +166,10 @@ impl Membership<'_> {
 
     async fn existing_member(&self, id: MemberId) -> Result<MemberStatus, ChangeFailure> {
         let found = self.find_member(id).await?.value;
-        found.map(|member| self.0.now(member)).ok_or_else(|| self.conflict(Conflict::NoMember(id)))
+        found.map(|member| self.0.now(member)).ok_or_else(|| ChangeFailure::Conflict(Conflict::NoMember(id)).into())
     }
 
     async fn current_members(&self) -> Result<Vec<MemberStatus>, ChangeFailure> {
-        let reject = |rejection| self.0.now(ChangeFailure::Rejected(rejection));
-        Ok(self.0.now(self.0.service.log.status().await.map_err(reject)?.members))
-    }
-
-    fn conflict(&self, conflict: Conflict) -> Revisioned<ChangeFailure> {
-        self.0.now(ChangeFailure::Conflict(conflict))
+        Ok(self.0.now(self.0.service.log.status().await.map_err(ChangeFailure::Rejected)?.members))
     }
 }

@@ -12,7 +12,9 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::writes::check_key;
 use crate::command::to_bytes;
 use crate::service::session::{Guarded, attach_to_result};
-use crate::service::{Consistency, Error, KeyRange, Query, Result, Revisioned, Session, WatchPosition, Watcher};
+use crate::service::{
+    Consistency, Error, Failed, KeyRange, Query, Result, Revisioned, Session, WatchPosition, Watcher,
+};
 use crate::state::{ApplyError, KeyCount, KeyValue, Page, Requirement, WorkLimit};
 
 /// Bytes of keys and values in one page of a list, unless the first entry is larger.
@@ -31,7 +33,7 @@ impl Session<'_> {
     /// Returns the value of `key`, at a past revision if one is given, or `None` if it did not
     /// exist.
     pub async fn get(&self, key: &[u8], revision: Option<u64>, consistency: Consistency) -> Result<Option<KeyValue>> {
-        check_key(key).map_err(|error| self.reject(error))?;
+        check_key(key)?;
         self.wait_for(consistency).await?;
         let get = move |key: &[u8], state: Guarded<'_>, work_limit: &WorkLimit| {
             let state = state.require(Requirement::Read(&KeyRange::One(key.into())))?;
@@ -137,8 +139,7 @@ impl Session<'_> {
         let revision = revision.unwrap_or(header.revision + 1);
         if revision > header.revision + 1 {
             // Such a revision can only come from another cluster.
-            let value = ApplyError::FutureRevision { revision, newest: header.revision }.into();
-            return Err(Revisioned { header, value });
+            return Err(Failed::from(ApplyError::FutureRevision { revision, newest: header.revision }).at(header));
         }
         Ok(Revisioned { header, ..self.resume(keys, WatchPosition::start_of(revision)).await? })
     }
@@ -157,7 +158,7 @@ impl Session<'_> {
 
     /// Checks that a client's cursor or watch position belongs to this cluster.
     pub async fn check_cluster_id(&self, cluster_id: ClusterId) -> Result<()> {
-        let own = self.service.cluster_id().await.map_err(|error| self.reject(error))?;
-        if own == cluster_id { Ok(self.now(())) } else { Err(self.reject(Error::AnotherCluster)) }
+        let own = self.service.cluster_id().await?;
+        if own == cluster_id { Ok(self.now(())) } else { Err(Error::AnotherCluster.into()) }
     }
 }

@@ -19,7 +19,7 @@ use crate::service::undo::{
     ChangedKey, Decision, Difference, Policy, Reason, Rules, TXN_KEYS_MAX, Tally, TxnSize, entry, nested_requests,
     pieces,
 };
-use crate::service::{Caller, Consistency, Error, Revisioned, Session};
+use crate::service::{Caller, Consistency, Error, Failed, Session};
 use crate::state::{Change, OpResult, Requirement, State, Version, WorkLimit};
 
 /// A result names up to this many written keys, and as many keys that are not written.
@@ -51,15 +51,32 @@ pub enum UndoError {
     HistoryTooSmall,
     #[error("another client has changed a key")]
     Conflict,
-    #[error("{0}")]
-    Store(#[from] Error),
-    #[error("the undo has stopped after {}: {cause}", counted(*written, "key"))]
+    #[error("{}", .0.error)]
+    Store(Failed),
+    #[error("the undo has stopped after {}: {}", counted(*written, "key"), cause.reason())]
     Incomplete { written: usize, cause: Box<UndoError> },
 }
 
-impl From<Revisioned<Error>> for UndoError {
-    fn from(error: Revisioned<Error>) -> Self {
-        UndoError::Store(error.value)
+impl UndoError {
+    /// Returns the message as the cause of an incomplete undo. "Not applied" would hold only for
+    /// the last transaction.
+    fn reason(&self) -> String {
+        match self {
+            UndoError::Store(failed) if failed.error != Error::Unknown => failed.error.reason(),
+            _ => self.to_string(),
+        }
+    }
+}
+
+impl From<Error> for UndoError {
+    fn from(error: Error) -> Self {
+        UndoError::Store(error.into())
+    }
+}
+
+impl From<Failed> for UndoError {
+    fn from(failed: Failed) -> Self {
+        UndoError::Store(failed)
     }
 }
 
@@ -152,7 +169,7 @@ impl<'s> Batches<'s> {
         let read = move |state: Guarded<'_>, work_limit: &WorkLimit| {
             let state = state.require(Requirement::Read(&keys))?;
             if !state.has_changes_after(revision - 1) {
-                return Ok(Err(Error::BeforeHistory(state.oldest_moment())));
+                return Err(Error::BeforeHistory(state.oldest_moment()).into());
             }
             state.check_revision(revision)?;
 
@@ -162,16 +179,16 @@ impl<'s> Batches<'s> {
                 size = size.with_bytes(change.key.len(), value_bytes(change.before));
                 if !size.fits(keys_max) {
                     let rest = batch.last().map(|last| keys.after(last.key()));
-                    return Ok(Ok((batch, rest)));
+                    return Ok((batch, rest));
                 }
                 let values_bytes = value_bytes(change.before) + value_bytes(change.after);
                 work_limit.copy(CHANGED_KEY_BYTES + change.key.len() + values_bytes)?;
                 batch.push(examine(state, &caller, change));
             }
-            Ok(Ok((batch, None)))
+            Ok((batch, None))
         };
         let (read, charge) = self.session.read_long_charged(read).await?;
-        let (batch, rest) = read.value?;
+        let (batch, rest) = read.value;
         self.rest = rest;
         self.charge = Some(charge);
         if batch.is_empty() {

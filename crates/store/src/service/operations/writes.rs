@@ -1,22 +1,16 @@
 //! Writes: each becomes a command in an envelope, which the log replicates.
 //!
 //! An *envelope* holds commands with the identity of their client. All writes of clients end in
-//! `Session::propose`. Most go straight to the log, and the others wait for resources first:
-//!
-//! - A *long* envelope has a higher work limit (see `state/cost.rs`). It waits for this member's
-//!   earlier long envelopes.
-//! - An envelope that may return many values reserves memory for its results.
-//!
-//! A separate task replicates an envelope that is long, is audited, or may return more than the
-//! largest reservation. That task outlives a canceled request.
+//! `Session::propose`. Most go straight to the log. The others first wait for what their
+//! [`WritePlan`] names.
 
 use std::borrow::Cow;
 use std::time::Duration;
 
 use bytes::Bytes;
 use raftkv_base::rare_paths::count_reached;
-use raftkv_log::{Applied, COMMAND_BYTES_MAX, LogPosition, MemberId, Rejection, Space};
-use raftkv_memory_budget::{Charge, UNRESERVED_BYTES_MAX};
+use raftkv_log::{Applied, COMMAND_BYTES_MAX, LogPosition, MemberId, Rejection};
+use raftkv_memory_budget::Charge;
 use smallvec::SmallVec;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout};
@@ -29,7 +23,8 @@ use crate::service::limits::quota::Reservation;
 use crate::service::limits::results;
 use crate::service::retry::{ProposalResult, Retry};
 use crate::service::session::{Guarded, attach_to_result};
-use crate::service::{Caller, Consistency, Error, Header, QUEUE_TIMEOUT, Result, Revisioned, Service, Session, audit};
+use crate::service::write_plan::{Needs, WritePlan};
+use crate::service::{Caller, Consistency, Error, Header, Result, Revisioned, Service, Session};
 use crate::state::{
     ApplyError, CommandResult, Cost, KeyEntry, OpResult, Output, Page, Requirement, Results, TxnResult, WorkLimit,
 };
@@ -41,14 +36,14 @@ pub(crate) const ENCODED_BYTES_MAX: usize = COMMAND_BYTES_MAX - 1024;
 impl Session<'_> {
     /// Sets `key` to `value`. Returns after the write is committed and applied here.
     pub async fn put(&self, key: &[u8], value: &[u8]) -> Result<()> {
-        check_key(key).map_err(|error| self.reject(error))?;
-        self.service.check_value(value).map_err(|error| self.reject(error))?;
+        check_key(key)?;
+        self.service.check_value(value)?;
         self.write(Command::Put { key, value }, None).await.map(|done| done.map(drop))
     }
 
     /// Runs a transaction. Without an `Idempotency-Key`, one that only reads needs no log entry.
     pub async fn transact(&self, txn: Vec<Block<'_>>, idempotency_key: Option<&[u8]>) -> Result<TxnResult> {
-        self.service.check_txn(&txn).map_err(|error| self.reject(error))?;
+        self.service.check_txn(&txn)?;
         if idempotency_key.is_none() && is_read_only(&txn) {
             return self.read_txn(txn, Consistency::Linearizable).await;
         }
@@ -60,26 +55,26 @@ impl Session<'_> {
 
     /// Runs a read-only transaction on the local store, without a read barrier.
     pub async fn read_stale(&self, txn: Vec<Block<'_>>) -> Result<TxnResult> {
-        self.service.check_txn(&txn).map_err(|error| self.reject(error))?;
+        self.service.check_txn(&txn)?;
         self.read_txn(txn, Consistency::Stale).await
     }
 
     async fn read_txn(&self, txn: Vec<Block<'_>>, consistency: Consistency) -> Result<TxnResult> {
         self.wait_for(consistency).await?;
-        if let Some(result) =
-            self.read_short(|state, work_limit| state.require(Requirement::Txn(&txn))?.read_blocks(&txn, work_limit))
+        if let Some(result) = self
+            .read_short(|state, work_limit| Ok(state.require(Requirement::Txn(&txn))?.read_blocks(&txn, work_limit)?))
         {
             return result;
         }
 
         if size_bytes(&txn) >= ENCODED_BYTES_MAX as u64 {
-            return Err(self.reject(Error::TxnTooLarge));
+            return Err(Error::TxnTooLarge.into());
         }
         // The read runs on another thread, which cannot borrow the keys of the request.
         let encoded = to_bytes(&txn);
         let read = move |state: Guarded<'_>, work_limit: &WorkLimit| {
             let txn: Vec<Block<'_>> = from_bytes(&encoded).expect("it was encoded above");
-            state.require(Requirement::Txn(&txn))?.read_blocks(&txn, work_limit)
+            Ok(state.require(Requirement::Txn(&txn))?.read_blocks(&txn, work_limit)?)
         };
         let (mut result, charge) = self.read_long_charged(read).await?;
         attach_to_result(charge, first_entry(&mut result.value.results));
@@ -128,7 +123,7 @@ impl Session<'_> {
         {
             committed = self.stored_result(key, &envelope.commands[0]).await.ok_or(error);
         }
-        committed.map_err(|error| self.reject(error))?.split()
+        committed?.split()
     }
 
     /// Proposes an envelope until its first command has a final outcome.
@@ -195,17 +190,13 @@ impl Session<'_> {
     pub(crate) async fn propose(&self, envelope: &Envelope<'_>, callers: &[&Caller]) -> ProposalResult {
         self.service.bootstrap_auth().await?;
 
-        // A script whose keys were changed before its commit *claims* them for its next attempt,
-        // and other writes to those keys wait here. Scripts have already waited in their queue.
-        if self.service.claims.exist() && !is_batch_of_scripts(envelope) {
+        // The rare routes are boxed, so that they do not enlarge every request's future.
+        let plan = WritePlan::of(envelope, self.account());
+        if plan.yields_to_scripts && self.service.claims.exist() {
             Box::pin(self.service.claims.wait(&envelope.commands, None)).await;
         }
-
-        // The rare routes are boxed, so that they do not enlarge every request's future.
-        let result_bytes = results::bytes_max(envelope);
-        let has_large_results = result_bytes > UNRESERVED_BYTES_MAX;
-        if has_large_results || envelope.is_long || is_audited(envelope) {
-            return Box::pin(self.propose_reserved(envelope, callers, result_bytes)).await;
+        if let Some(needs) = plan.needs {
+            return Box::pin(self.propose_reserved(envelope, callers, needs)).await;
         }
 
         let encoded = envelope.encode().ok_or(Error::TxnTooLarge)?;
@@ -213,42 +204,22 @@ impl Session<'_> {
         Ok(self.service.log.write_received_at(encoded, self.received_at).await?)
     }
 
-    /// Replicates an envelope once there is memory for its results.
-    async fn propose_reserved(
-        &self,
-        envelope: &Envelope<'_>,
-        callers: &[&Caller],
-        result_bytes: usize,
-    ) -> ProposalResult {
-        // A reservation is capped, so the results may exceed it. Such an envelope needs the same
-        // permit as a long one, so that only one at a time overdraws the budget.
-        let runs_alone = envelope.is_long || result_bytes > results::reservation_bytes_max(self.account());
+    /// Replicates an envelope once it has what it needs.
+    async fn propose_reserved(&self, envelope: &Envelope<'_>, callers: &[&Caller], needs: Needs) -> ProposalResult {
         let acquire = async {
-            let permit = if runs_alone { Some(self.acquire_long_write_permit(envelope).await?) } else { None };
-            Ok::<_, Error>((permit, results::reserve(self.account(), result_bytes).await?))
+            let permit = match needs.permit_timeout {
+                Some(wait_max) => Some(within(wait_max, self.service.long_writes.acquire(self.account())).await?),
+                None => None,
+            };
+            Ok::<_, Error>((permit, results::reserve(self.account(), needs.result_bytes).await?))
         };
-        // The client may retry on another member, and the store keeps the retry's result only for
-        // 60 s. If this write waited longer, it could be applied a second time, so limit the wait.
-        let wait_max = if envelope.idempotency_key.is_some() { QUEUE_TIMEOUT } else { Duration::MAX };
-        let (permit, reservation) =
-            timeout(wait_max, acquire).await.map_err(|_| Error::NotApplied(Rejection::Busy))??;
+        let (permit, reservation) = within(needs.timeout, acquire).await??;
         let encoded = envelope.encode().ok_or(Error::TxnTooLarge)?;
 
-        if runs_alone || is_audited(envelope) {
+        if needs.is_detached {
             return self.propose_detached(encoded, callers, reservation, permit).await;
         }
         self.service.write_reserved(encoded, self.received_at, reservation).await
-    }
-
-    /// Waits until this member's earlier long envelopes are applied.
-    async fn acquire_long_write_permit(
-        &self,
-        envelope: &Envelope<'_>,
-    ) -> std::result::Result<OwnedSemaphorePermit, Error> {
-        // Commands that free space must succeed, however many long commands other clients send.
-        let permit_timeout = if envelope.space() == Space::Frees { Duration::MAX } else { QUEUE_TIMEOUT };
-        let acquired = timeout(permit_timeout, self.service.long_writes.acquire(self.account())).await;
-        acquired.map_err(|_| Error::NotApplied(Rejection::Busy))
     }
 
     /// Replicates an envelope in a separate task.
@@ -412,13 +383,9 @@ pub(crate) fn unexpected(output: &Output) -> ! {
     unreachable!("the result belongs to another command: {output:?}")
 }
 
-fn is_batch_of_scripts(envelope: &Envelope<'_>) -> bool {
-    matches!(envelope.commands.first(), Some(Command::Script(_)))
-}
-
-#[inline]
-fn is_audited(envelope: &Envelope<'_>) -> bool {
-    envelope.commands.iter().any(|command| audit::event_of(command).is_some())
+/// Waits for a resource, and gives up as busy after `wait_max`.
+async fn within<T>(wait_max: Duration, wait: impl Future<Output = T>) -> std::result::Result<T, Error> {
+    timeout(wait_max, wait).await.map_err(|_| Error::NotApplied(Rejection::Busy))
 }
 
 pub(crate) fn is_read_only(txn: &[Block<'_>]) -> bool {

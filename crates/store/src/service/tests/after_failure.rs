@@ -47,7 +47,7 @@ async fn compaction_succeeds_after_a_failed_one() {
         let (service, caller) = (member.service.clone(), caller());
         let compact = async || timeout(WAIT, service.session(&caller).compact(2, None)).await.unwrap();
         let failed = member.serve(compact(), |_, request| fail(request, failure)).await;
-        assert_eq!(failed.unwrap_err().value, error);
+        assert_eq!(failed.unwrap_err().error, error);
         member.serve(compact(), Member::commit).await.unwrap();
     }
 }
@@ -62,14 +62,14 @@ async fn long_write_with_a_key_stops_waiting_in_time() {
     let clients = async { tokio::join!(compact(None), compact(None), compact(Some(b"once"))) };
     let (_, without_key, with_key) = member.serve(clients, |_, request| held.push(request)).await;
     assert!(without_key.is_none(), "it still waits");
-    assert_eq!(with_key.unwrap().unwrap_err().value, Error::NotApplied(Rejection::Busy));
+    assert_eq!(with_key.unwrap().unwrap_err().error, Error::NotApplied(Rejection::Busy));
 }
 
 /// Authentication is off in the member's empty store, but on in its cluster.
 #[tokio::test(start_paused = true)]
 async fn new_member_awaits_users_after_a_failed_barrier() {
-    let mut member = Member::start();
-    let service = member.service.clone().lacks_users(true);
+    let mut member = Member::start_without_users();
+    let service = member.service.clone();
     let (anonymous, app) = (caller(), user("app"));
     let authorize = async |caller| service.session(caller).authorize(Requirement::User).await.map_err(Error::from);
     for _ in 0..2 {
@@ -90,12 +90,12 @@ async fn new_member_awaits_users_after_a_failed_barrier() {
 #[tokio::test(start_paused = true)]
 async fn auth_is_enabled_after_a_failed_bootstrap() {
     for (failure, _) in FAILURES {
-        let mut member = Member::start();
-        let (service, caller) = (member.service.clone().auth_in_new_cluster(true), caller());
+        let mut member = Member::start_with_auth();
+        let (service, caller) = (member.service.clone(), caller());
         let put = async || service.session(&caller).put(b"k", b"v").await;
         member.serve(put(), |_, request| fail(request, failure)).await.unwrap_err();
         let denied = member.serve(put(), Member::commit).await;
-        assert_eq!(denied.unwrap_err().value, ApplyError::Denied(Denial::NoCredentials).into());
+        assert_eq!(denied.unwrap_err().error, ApplyError::Denied(Denial::NoCredentials).into());
     }
 }
 

@@ -139,7 +139,7 @@ async fn erasure_waits_only_for_older_journal_records() {
 async fn erasure_without_the_root_role_is_denied() {
     as_root(async |root| {
         let app = add_user(root, "app").await;
-        assert_eq!(root.service.session(&app).erase().await.unwrap_err().value, FORBIDDEN);
+        assert_eq!(root.service.session(&app).erase().await.unwrap_err().error, FORBIDDEN);
     })
     .await;
 }

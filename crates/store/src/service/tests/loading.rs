@@ -44,8 +44,8 @@ async fn loading_member_never_seems_empty() {
 
     assert!(root.is_permitted(Requirement::Root) && !member.session().is_permitted(Requirement::User));
     assert_eq!((member.service.stats().keys, member.service.position().revision), (2, 3));
-    assert_eq!(root.get(b"a", None, Stale).await.unwrap_err().value, BEHIND);
-    assert_eq!(root.hash(None).await.unwrap_err().value, BEHIND);
+    assert_eq!(root.get(b"a", None, Stale).await.unwrap_err().error, BEHIND);
+    assert_eq!(root.hash(None).await.unwrap_err().error, BEHIND);
     assert_eq!(root.run_scripts(1, |_, _| ()).await, [Err(BEHIND)]);
     assert_eq!(member.service.backup_source().read_journal(), Err(BEHIND));
 

@@ -82,9 +82,9 @@ async fn token_expires_unless_it_is_used() {
 async fn token_ends_with_the_ttl_of_its_member() {
     let minute = Duration::from_secs(60);
     for (ttl, valid_millis) in [(TokenTtl::SinceLogin(minute), 60_000), (TokenTtl::SinceUse(minute), 180_000)] {
-        let mut member = Member::start();
-        let policy = LoginPolicy { token_ttl: Some(ttl), ..LoginPolicy::default() };
-        let (service, anonymous) = (member.service.clone().logins(policy, u64::MAX), caller());
+        let logins = LoginPolicy { token_ttl: Some(ttl), ..LoginPolicy::default() };
+        let mut member = Member::start_with(crate::AuthOptions { logins, ..Default::default() });
+        let (service, anonymous) = (member.service.clone(), caller());
         let (session, last) = (service.session(&anonymous), LastPassword::default());
         member.apply_as_root(Command::Auth(AuthChange::Bootstrap.into()));
         member.set_password("secret");
@@ -220,17 +220,16 @@ async fn read_is_checked_on_the_state_that_answers() {
         member.apply_as_root(Command::Auth(AuthChange::SetPassword { user: ROOT.into(), password: None }.into()));
         member.commit(barrier);
     });
-    assert_eq!(read.await.unwrap_err().value, ApplyError::Denied(Denial::InvalidCredentials).into());
+    assert_eq!(read.await.unwrap_err().error, ApplyError::Denied(Denial::InvalidCredentials).into());
 }
 
 /// The first client has a certificate, which would allow everything while authentication is off.
 #[tokio::test]
 async fn new_cluster_enables_auth_before_first_write() {
-    let mut member = Member::start();
-    member.service = member.service.auth_in_new_cluster(true);
+    let mut member = Member::start_with_auth();
     let (service, app) = (member.service.clone(), Caller { login: Some(Login::certificate("app")), ..caller() });
     let written = member.serve(service.session(&app).put(b"k", b"v"), Member::commit).await;
-    assert_eq!(written.unwrap_err().value, ApplyError::Denied(Denial::UnknownUser).into());
+    assert_eq!(written.unwrap_err().error, ApplyError::Denied(Denial::UnknownUser).into());
 }
 
 /// This member learns of the new password when it catches up.
@@ -266,7 +265,7 @@ async fn token_needs_auth_and_ends_with_logout() {
     let (service, anonymous, last) = (member.service.clone(), caller(), LastPassword::default());
     let session = service.session(&anonymous);
     let early = member.serve(session.issue_token(ROOT, "secret", &last), Member::commit).await;
-    assert_eq!(early.unwrap_err().value, Error::Apply(AuthError::NotEnabled.into()));
+    assert_eq!(early.unwrap_err().error, Error::Apply(AuthError::NotEnabled.into()));
 
     let issued = member.serve(session.issue_token(ROOT, "secret", &last), |member, request| {
         if !service.is_auth_enabled() {

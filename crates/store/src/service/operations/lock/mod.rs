@@ -28,7 +28,9 @@ use tokio::time::{Instant, sleep, timeout_at};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::command::{Block, Compare, KeyRange, LeaseOption, Op, Operand, Order, OrderBy, Query, Relation};
-use crate::service::{Caller, Consistency, Error, Event, Login, Result, Revisioned, Service, Session, WatchPosition};
+use crate::service::{
+    Caller, Consistency, Error, Event, Failed, Login, Result, Revisioned, Service, Session, WatchPosition,
+};
 use crate::state::{ApplyError, KeyEntry, OpResult, Requirement, Revisions};
 
 /// TTL of the lease that a client gets if it supplies none.
@@ -89,12 +91,12 @@ impl Session<'_> {
         };
         let held = match self.wait_in_queue(name, &mut waiter, Some(Instant::now() + wait)).await {
             // The key is gone, but the lease may still be alive.
-            Err(error) if matches!(error.value, Error::Apply(ApplyError::LeaseNotFound(_))) => {
+            Err(failed) if matches!(failed.error, Error::Apply(ApplyError::LeaseNotFound(_))) => {
                 self.not_acquired(lease).await?
             }
             // A read has failed, but the key stays in the queue. So the call must not report that
             // nothing was applied.
-            Err(error) if matches!(error.value, Error::NotApplied(_)) => return Err(error.map(|_| Error::Unknown)),
+            Err(failed) if matches!(failed.error, Error::NotApplied(_)) => return Err(Error::Unknown.into()),
             held => held?,
         };
 
@@ -120,9 +122,9 @@ impl Session<'_> {
     /// again.
     pub async fn leave_queue(&self, name: &[u8], lease: u64, idempotency_key: Option<&[u8]>) -> Result<()> {
         let key = queue_key(name, lease);
-        // Scope the idempotency key to this lock and lease. Version 0.4 ignored the idempotency key
-        // here, so a client may also use it for other requests. Their stored results cannot collide
-        // with this one, because a client's idempotency key never contains a space.
+        // Scope the idempotency key to this lock and lease. A client may use the same one for other
+        // requests. Their stored results cannot collide with this one, because a client's
+        // idempotency key never contains a space.
         let scoped = idempotency_key.map(|id| [id, format!(" {:x}", xxh3_64(&key)).as_bytes()].concat());
         let then = vec![Op::Delete { keys: KeyRange::One(key[..].into()), prev: false }];
         let block = Block { when: Vec::new(), then, or_else: Vec::new() };
@@ -154,7 +156,7 @@ impl Session<'_> {
         let is_same_key = |holder: KeyEntry| holder.found.revisions.create == revisions.create;
         match self.first(Query { revision: Some(revisions.modify), ..holder_query(name) }).await {
             Ok(holder) => Ok(holder.map(|holder| holder.is_some_and(is_same_key))),
-            Err(error) if matches!(error.value, Error::Apply(ApplyError::Compacted { .. })) => Ok(error.map(|_| false)),
+            Err(failed) if matches!(failed.error, Error::Apply(ApplyError::Compacted { .. })) => Ok(self.now(false)),
             Err(error) => Err(error),
         }
     }
@@ -166,7 +168,7 @@ impl Session<'_> {
         lease: u64,
         value: Bytes,
         is_poll: bool,
-    ) -> std::result::Result<LockWaiter, Revisioned<Error>> {
+    ) -> std::result::Result<LockWaiter, Failed> {
         let enqueuing = LockWaiter::enqueue(self.service.clone(), self.caller.clone(), name.to_vec(), lease, value);
         // The task completes the write even if this future is dropped. It then drops the waiter,
         // which cleans up the key.
@@ -177,7 +179,7 @@ impl Session<'_> {
             }
             Ok(waiter)
         });
-        enqueued.await.map_err(|_| self.reject(Error::Unknown))?
+        enqueued.await.map_err(|_| Error::Unknown)?
     }
 
     /// Waits until all older keys are deleted. Returns `None` if the deadline passes first.
@@ -217,7 +219,7 @@ impl Session<'_> {
             None => found.map(|_| false),
         };
         if !is_held.value {
-            return Err(is_held.map(|_| ApplyError::LeaseNotFound(own.lease).into()));
+            return Err(Failed::from(ApplyError::LeaseNotFound(own.lease)).at(is_held.header));
         }
         waiter.cleanup_revision = None;
         Ok(is_held.map(|_| Some(own)))
@@ -227,7 +229,7 @@ impl Session<'_> {
     async fn check_queued(&self, own: &LockKey) -> Result<()> {
         let found = self.get(&own.key, None, Consistency::Stale).await?;
         if found.value.is_none() {
-            return Err(found.map(|_| ApplyError::LeaseNotFound(own.lease).into()));
+            return Err(Failed::from(ApplyError::LeaseNotFound(own.lease)).at(found.header));
         }
         Ok(found.map(drop))
     }
@@ -347,7 +349,7 @@ impl LockWaiter {
         name: Vec<u8>,
         lease: u64,
         value: Bytes,
-    ) -> std::result::Result<Self, Revisioned<Error>> {
+    ) -> std::result::Result<Self, Failed> {
         let session = service.session(&caller);
         let lease = if lease == 0 { session.grant(0, DEFAULT_TTL_MILLIS, None).await?.value } else { lease };
         let key = queue_key(&name, lease);
@@ -384,8 +386,9 @@ impl Drop for LockWaiter {
         tokio::spawn(async move {
             // Retry, because the cluster may have no leader at the moment. If the user has lost the
             // permission, give up: the key then stays until its lease expires.
-            while let Err(error) = service.session(&caller).delete_if(&key, is_unchanged.clone()).await {
-                if matches!(error.value, Error::NotApplied(Rejection::Stopping) | Error::Apply(ApplyError::Denied(_))) {
+            while let Err(failed) = service.session(&caller).delete_if(&key, is_unchanged.clone()).await {
+                if matches!(failed.error, Error::NotApplied(Rejection::Stopping) | Error::Apply(ApplyError::Denied(_)))
+                {
                     break;
                 }
                 sleep(CLEANUP_RETRY_DELAY).await;

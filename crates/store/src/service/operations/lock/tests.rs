@@ -98,7 +98,7 @@ async fn polling_client_stays_queued_until_its_lease_ends() {
         let mut waiting = pin!(poll());
         assert!(timeout(WAIT, &mut waiting).await.is_err());
         session.revoke(lease, None).await.unwrap();
-        assert_eq!(waiting.await.unwrap_err().value, Error::Apply(ApplyError::LeaseNotFound(lease)));
+        assert_eq!(waiting.await.unwrap_err().error, Error::Apply(ApplyError::LeaseNotFound(lease)));
     };
     member.serve(clients, Member::commit).await;
 }
@@ -117,7 +117,7 @@ async fn lock_without_retry_writes_once() {
 
 /// Returns a service on the same store that knows nothing of the earlier calls.
 fn other_member(service: &Service) -> Service {
-    Service { poll_writes: std::sync::Arc::default(), ..service.clone() }
+    Service::new(service.id, service.log.clone(), service.value_bytes_max)
 }
 
 #[tokio::test(start_paused = true)]
@@ -156,7 +156,7 @@ async fn repeated_polls_add_no_revision() {
         assert_eq!(poll(&service, "b", wait).await, (true, 0));
 
         let without_lease = session.try_lock(b"job", lease + 1, Bytes::new(), Duration::ZERO).await;
-        assert_eq!(without_lease.unwrap_err().value, Error::Apply(ApplyError::LeaseNotFound(lease + 1)));
+        assert_eq!(without_lease.unwrap_err().error, Error::Apply(ApplyError::LeaseNotFound(lease + 1)));
     };
     member.serve(clients, Member::commit).await;
 }
@@ -242,7 +242,7 @@ async fn poll_that_loses_its_leader_is_unknown() {
     let session = service.session(&caller);
     let client = async {
         let lease = session.grant(0, DEFAULT_TTL_MILLIS, None).await.unwrap().value;
-        session.try_lock(b"job", lease, Bytes::new(), WAIT).await.unwrap_err().value
+        session.try_lock(b"job", lease, Bytes::new(), WAIT).await.unwrap_err().error
     };
     let log = |member: &Member, request| match request {
         Request::Read { reply } if member.service.stats().keys > 0 => respond(reply, Err(Rejection::NoLeader)),

@@ -226,8 +226,8 @@ impl<'a> TxnContext<'a> {
         if fits { Ok(()) } else { Err(Error::TxnTooLarge) }
     }
 
-    fn authorize(&self, requirement: Requirement<'_>) -> Result<(), ApplyError> {
-        self.session.authorize_in(self.before, requirement)
+    fn authorize(&self, requirement: Requirement<'_>) -> Result<(), Error> {
+        Ok(self.session.authorize_in(self.before, requirement)?)
     }
 
     /// Adds the conditions that make the commit fail if `keys` change in the meantime.
