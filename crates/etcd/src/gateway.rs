@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use hyper::header::{CONTENT_LENGTH, UPGRADE, WWW_AUTHENTICATE};
-use hyper::{HeaderMap, Request, StatusCode};
+use hyper::{HeaderMap, StatusCode};
 use raftkv_front_end::http::body;
 use raftkv_front_end::http::client::ConnectedClient;
 use raftkv_front_end::http::credentials::Authorization;
@@ -43,6 +43,11 @@ impl GatewayRequest {
     pub fn operation(&self) -> Operation {
         self.method.as_ref().map_or(Operation::Other, |method| method.operation)
     }
+
+    /// Returns whether the client may leave the responses unread.
+    pub fn may_stay_unread(&self) -> bool {
+        self.method.as_ref().is_ok_and(|method| method.may_stay_unread())
+    }
 }
 
 /// Returns `None` unless the request is for the gateway. Older clients use `v3beta`.
@@ -59,12 +64,6 @@ pub fn recognize(method: &hyper::Method, path: &str, headers: &HeaderMap) -> Opt
     };
     let needs_leader = headers.get("grpc-metadata-hasleader").is_some_and(|value| value == "true");
     Some(GatewayRequest { method, needs_leader })
-}
-
-/// Returns whether this is a gateway request whose responses the client may leave unread.
-pub fn may_stay_unread(request: &Request<RequestBody>) -> bool {
-    let call = recognize(request.method(), request.uri().path(), request.headers());
-    call.and_then(|call| call.method.ok()).is_some_and(Method::may_stay_unread)
 }
 
 /// Serves a call.

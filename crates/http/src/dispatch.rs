@@ -10,7 +10,8 @@ use hyper::header::{
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, Request, StatusCode, Uri};
 use raftkv_etcd as etcd;
-use raftkv_etcd::{gateway, grpc};
+use raftkv_etcd::gateway::{self, GatewayRequest};
+use raftkv_etcd::grpc;
 use raftkv_front_end::http::body;
 use raftkv_front_end::http::client::ConnectedClient;
 use raftkv_front_end::http::credentials::Authorization;
@@ -23,7 +24,7 @@ use raftkv_net::ConnectionRejection;
 use raftkv_store::KEY_BYTES_MAX;
 
 use super::console;
-use super::rest::{self, Headers, HttpRequest, SharedEvents};
+use super::rest::{self, Endpoint, Format, Headers, HttpRequest, Rule, SharedEvents};
 
 /// Maximum number of request headers. For HTTP/1, hyper enforces it.
 pub const HEADERS_MAX: usize = 100;
@@ -43,115 +44,163 @@ const FREE_RESPONSE_BYTES_MAX: usize = 1 << 10;
 
 static X_REQUESTED_WITH: HeaderName = HeaderName::from_static("x-requested-with");
 
+/// The part of the server that an HTTP request is for.
+pub enum Route {
+    Api(&'static Endpoint),
+    /// etcd's JSON gateway.
+    Gateway(GatewayRequest),
+    Console(console::Resource),
+}
+
+impl Route {
+    pub fn find(request: &Request<RequestBody>) -> Self {
+        let (method, path, headers) = (request.method(), request.uri().path(), request.headers());
+        if let Some(call) = gateway::recognize(method, path, headers) {
+            Route::Gateway(call)
+        } else if let Some(resource) = console::Resource::find(method, path, headers) {
+            Route::Console(resource)
+        } else {
+            Route::Api(Endpoint::find(method, path))
+        }
+    }
+
+    /// Returns whether the client may leave the response unread without being disconnected.
+    pub fn may_stay_unread(&self) -> bool {
+        matches!(self, Route::Gateway(call) if call.may_stay_unread())
+    }
+
+    /// Returns how the metrics count the request.
+    fn labels<'a>(&self, uri: &'a Uri) -> (ProtocolLabel, RequestLabel<'a>) {
+        match self {
+            Route::Api(Endpoint { operation, .. }) => (
+                ProtocolLabel::Http,
+                RequestLabel { operation: *operation, subject: Subject::Target(uri, rest::subject) },
+            ),
+            Route::Gateway(call) => (ProtocolLabel::Etcd, call.operation().into()),
+            Route::Console(_) => (ProtocolLabel::Http, Operation::Status.into()),
+        }
+    }
+
+    /// Applies the connection limit, the header limits and the rules for web pages. Returns the
+    /// origin if the response needs CORS headers.
+    fn admit(&self, client: &ConnectedClient, head: &Parts) -> Result<Option<HeaderValue>, ApiError> {
+        let (operation, accepts_any_host) = match self {
+            Route::Api(endpoint) => (endpoint.operation, endpoint.rule == Rule::Probe),
+            // A browser sends `Origin` with every POST, so this call cannot come from a web page.
+            Route::Gateway(call) => {
+                (call.operation(), head.method == Method::POST && !head.headers.contains_key(ORIGIN))
+            }
+            // The console's files contain no data.
+            Route::Console(_) => return Ok(None),
+        };
+        if client.is_over_limit && !operation.is_administrative() {
+            return Err(ApiError::connection_rejected(ConnectionRejection::TooManyConnections));
+        }
+        // The `Host` check stops DNS rebinding, by which a web page reaches a member on the user's
+        // machine. It applies to loopback connections, and to browsers on any address: through a
+        // published container port, a local browser arrives at an address that is not loopback.
+        let check_host = !accepts_any_host && (client.is_local || is_from_browser(&head.headers));
+        check_head(client, &head.headers, &head.uri, check_host)
+    }
+
+    fn take_credentials(&self, headers: &mut HeaderMap) -> Option<Authorization> {
+        match self {
+            Route::Gateway(_) => Authorization::of_gateway(headers),
+            Route::Api(_) | Route::Console(_) => Authorization::of_http(headers),
+        }
+    }
+
+    fn format(&self) -> Format {
+        match self {
+            Route::Api(endpoint) => endpoint.format,
+            Route::Gateway(_) | Route::Console(_) => Format::Plain,
+        }
+    }
+}
+
 /// Serves an HTTP request. Also returns whether the client may still be sending the request body.
 pub async fn http(
     client: &Arc<ConnectedClient>,
     events: &Arc<SharedEvents>,
+    route: Route,
     request: Request<RequestBody>,
 ) -> (HttpResponse, bool) {
-    let (Parts { method, mut uri, mut headers, .. }, mut body) = request.into_parts();
-    // This is HAProxy's default health check.
-    if method == Method::OPTIONS && uri.path() == "/" {
-        uri = Uri::from_static("/readyz");
-    }
-    let waits_for_continue = !body.is_end_stream() && headers.contains_key(EXPECT);
-    let is_preflight = method == Method::OPTIONS && headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD);
-    let gateway_call = gateway::recognize(&method, uri.path(), &headers);
-    // A browser sends `Origin` with every POST, so this call cannot come from a web page.
-    let is_library_call = gateway_call.is_some() && method == Method::POST && !headers.contains_key(ORIGIN);
-    let accepts_any_host = is_library_call || rest::is_probe(uri.path());
-    // The `Host` check stops DNS rebinding, by which a web page reaches a member on the user's
-    // machine. It applies to loopback connections, and to browsers on any address: through a
-    // published container port, a local browser arrives at an address that is not loopback.
-    let check_host = !accepts_any_host && (client.is_local || is_from_browser(&headers));
-    let mut checked = check_head(client, &headers, &uri, check_host);
+    let (mut head, mut body) = request.into_parts();
+    let (protocol, label) = route.labels(&head.uri);
+    let mut measurement = client.api.measure(client.account(), protocol, label);
+    let admitted = route.admit(client, &head);
 
-    let (protocol, operation, subject) = match &gateway_call {
-        Some(call) => (ProtocolLabel::Etcd, call.operation(), Subject::None),
-        None => (ProtocolLabel::Http, rest::operation(&method, uri.path()), Subject::Target(&uri, rest::subject)),
-    };
-    let mut measurement = client.api.measure(client.account(), protocol, RequestLabel { operation, subject });
-    if client.is_over_limit && !operation.is_administrative() {
-        checked = Err(ApiError::connection_rejected(ConnectionRejection::TooManyConnections));
-    }
-    let request_headers = Headers::take(&method, &mut headers);
-    // etcd's JSON gateway supports no conditional headers such as `If-Match`. Reject them, so that
-    // they are not silently ignored.
-    if gateway_call.is_some()
-        && checked.is_ok()
-        && let Err(rejection) = request_headers.reject_unused()
-    {
-        checked = Err(rejection);
-    }
+    // The response reuses the header map, so take what the later steps need.
+    let (method, uri) = (&head.method, &head.uri);
+    let authorization = route.take_credentials(&mut head.headers);
+    let headers = Headers::take(method, &mut head.headers);
+    let waits_for_continue = !body.is_end_stream() && head.headers.contains_key(EXPECT);
+    let is_preflight = method == Method::OPTIONS && head.headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD);
+    let is_from_javascript = head.headers.contains_key(&X_REQUESTED_WITH);
+    let builder = ResponseBuilder::new(head.headers);
 
-    let is_idempotent = request_headers.is_idempotent();
-    let is_from_javascript = headers.contains_key(&X_REQUESTED_WITH);
-    let authorization = match gateway_call {
-        Some(_) => Authorization::of_gateway(&mut headers),
-        None => Authorization::of_http(&mut headers),
-    };
-    let builder = ResponseBuilder::new(headers);
-    // The console's files contain no data, so they are served even if the checks have failed.
-    let mut response = match (console::Resource::find(&method, uri.path(), &request_headers), checked) {
-        (Some(resource), _) => {
-            measurement.label.operation = Operation::Status;
-            resource.respond(builder)
-        }
-        (None, Err(rejection)) => reject(builder, &rejection, &method, &uri),
-        (None, Ok(Some(origin))) if is_preflight => builder.preflight(origin),
-        (None, Ok(origin)) => {
+    let mut response = match admitted {
+        Err(error) => route.format().failure(&client.api, &error, method, &headers, builder),
+        Ok(Some(origin)) if is_preflight => builder.preflight(origin),
+        Ok(origin) => {
             let builder = if let Some(origin) = origin { builder.readable_by(origin) } else { builder };
             let upload = Upload { body: &mut body, measurement: &mut measurement };
-            match gateway_call {
-                None => {
-                    let body = &mut *upload.body;
-                    let request = HttpRequest { client, method: &method, uri: &uri, headers: request_headers, body };
-                    rest::respond(request, authorization, events, builder).await
+            match route {
+                Route::Api(endpoint) => {
+                    let request = HttpRequest { client, events, method, uri, headers: &headers, body: upload.body };
+                    rest::respond(endpoint, request, authorization, builder).await
                 }
                 // Boxed, because hyper moves each request's future, and this branch is large.
-                Some(call) => {
-                    Box::pin(gateway::respond(client, call, authorization, upload.body, builder, upload.measurement))
-                        .await
+                Route::Gateway(call) => {
+                    Box::pin(call_gateway(client, call, &headers, authorization, upload, builder)).await
                 }
+                Route::Console(resource) => resource.respond(builder),
             }
         }
     };
 
-    if is_from_javascript {
-        avoid_login_prompt(&mut response);
-    }
-    // The client may now retry this write at another member, along with the writes that it has
-    // pipelined behind it. A member cannot tell how long those have waited in the socket, so they
-    // could outlive the stored results of their retries. Closing the connection discards them.
-    if is_idempotent && matches!(response.status(), StatusCode::SERVICE_UNAVAILABLE | StatusCode::GATEWAY_TIMEOUT) {
-        response.headers_mut().insert(CONNECTION, CLOSE);
-    }
+    adapt_to_client(&mut response, is_from_javascript, headers.idempotency_key().is_some());
     measurement.conclude(rest::outcome(measurement.label.operation, response.status()));
     drop(measurement);
     let free_bytes = if client.is_http2 { 0 } else { FREE_RESPONSE_BYTES_MAX };
     let response = response.map(|body| body.charged(client.account(), free_bytes));
 
     let closes_connection = response.headers().contains_key(CONNECTION);
-    let may_be_sending = finish_body(client, &method, &mut body, closes_connection, waits_for_continue).await;
+    let may_be_sending = finish_body(client, method, &mut body, closes_connection, waits_for_continue).await;
     (response, may_be_sending)
 }
 
-/// Returns the response to a request that has failed a check, in the error format of its path.
-fn reject(builder: ResponseBuilder, rejection: &ApiError, method: &Method, uri: &Uri) -> HttpResponse {
-    if !uri.path().starts_with(rest::V1_PREFIX) {
-        return builder.rejection(rejection);
+async fn call_gateway(
+    client: &Arc<ConnectedClient>,
+    call: GatewayRequest,
+    headers: &Headers,
+    authorization: Option<Authorization>,
+    upload: Upload<'_, '_>,
+    builder: ResponseBuilder,
+) -> HttpResponse {
+    // The gateway supports no conditions such as `If-Match`, and must not silently ignore them.
+    match headers.check_conditions(&[]) {
+        Ok(()) => gateway::respond(client, call, authorization, upload.body, builder, upload.measurement).await,
+        Err(error) => builder.rejection(&error),
     }
-    let writes = !rest::headers::is_read(method);
-    // An idempotency key matters only for an unknown outcome, which these checks never have.
-    let is_idempotent = false;
-    builder.problem(rejection, writes, is_idempotent)
 }
 
-/// Replaces the challenge of a 401. A browser responds to a Basic challenge with its own prompt,
-/// and the script never sees the response.
-fn avoid_login_prompt(response: &mut HttpResponse) {
-    if response.status() == StatusCode::UNAUTHORIZED {
-        response.headers_mut().insert(WWW_AUTHENTICATE, BEARER_CHALLENGE);
+/// Changes the headers of an error for the kinds of client that need it.
+fn adapt_to_client(response: &mut HttpResponse, is_from_javascript: bool, is_idempotent: bool) {
+    match response.status() {
+        // A browser responds to a Basic challenge with its own prompt, and the script never sees
+        // the response.
+        StatusCode::UNAUTHORIZED if is_from_javascript => {
+            response.headers_mut().insert(WWW_AUTHENTICATE, BEARER_CHALLENGE);
+        }
+        // The client may now retry this write at another member, along with the writes that it has
+        // pipelined behind it. A member cannot tell how long those have waited in the socket, so
+        // they could outlive the stored results of their retries. Closing the connection discards
+        // them.
+        StatusCode::SERVICE_UNAVAILABLE | StatusCode::GATEWAY_TIMEOUT if is_idempotent => {
+            response.headers_mut().insert(CONNECTION, CLOSE);
+        }
+        _ => {}
     }
 }
 

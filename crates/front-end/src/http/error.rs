@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use hyper::StatusCode;
-use hyper::header::HeaderName;
+use hyper::header::{HeaderName, HeaderValue};
 use raftkv_json_types::{Problem, StatedOutcome};
 use raftkv_store::{
     self as store, ApplyError, AuthError, ChangeFailure, Conflict, Denial, Failed, Header, Lack, Rejection, Session,
@@ -33,7 +33,7 @@ pub struct ApiError {
     /// Overrides the error code that the status implies.
     code: Option<&'static str>,
     /// The value of the `Allow` header.
-    pub allow: Option<&'static str>,
+    pub allow: Option<HeaderValue>,
     /// Whether the client should try again in a second.
     pub retries: bool,
     /// The key's current revision.
@@ -187,8 +187,9 @@ impl ApiError {
     }
 
     /// The path does not support the method. `allow` lists the supported methods.
-    pub fn method(allow: &'static str) -> Self {
+    pub fn method(allow: &str) -> Self {
         let reason = format!("this path supports only {allow}");
+        let allow = HeaderValue::from_str(allow).expect("the names of methods are a header value");
         ApiError { allow: Some(allow), ..ApiError::new(StatusCode::METHOD_NOT_ALLOWED, reason) }
     }
 

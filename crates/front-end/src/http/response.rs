@@ -174,8 +174,8 @@ impl ResponseBuilder {
 
     fn reject(self, rejection: &ApiError, kind: HeaderValue, content: String) -> HttpResponse {
         let mut builder = self.with(X_ERROR_CODE.clone(), HeaderValue::from_static(rejection.code()));
-        if let Some(allow) = rejection.allow {
-            builder = builder.with(header::ALLOW, HeaderValue::from_static(allow));
+        if let Some(allow) = &rejection.allow {
+            builder = builder.with(header::ALLOW, allow.clone());
         }
         if rejection.status == StatusCode::UNAUTHORIZED {
             builder = builder.with(header::WWW_AUTHENTICATE, CHALLENGE);

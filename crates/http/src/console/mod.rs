@@ -3,11 +3,11 @@
 //! The page is at `/`, which cannot be a key, and its other files are under the reserved `/ui/`.
 //! These files contain no stored data, so they need no login, and other sites may link to them.
 
-use hyper::header::{CONTENT_SECURITY_POLICY, HeaderValue, LOCATION, REFERRER_POLICY};
-use hyper::{Method, StatusCode};
+use hyper::header::{ACCEPT, CONTENT_SECURITY_POLICY, HeaderValue, LOCATION, REFERRER_POLICY};
+use hyper::{HeaderMap, Method, StatusCode};
 use raftkv_front_end::http::response::{HttpResponse, ResponseBuilder};
 
-use crate::rest::headers::{Headers, is_read};
+use crate::rest::headers::{accepts, is_read};
 
 /// The page runs only its own files, talks only to its own origin, and cannot be framed. Trusted
 /// Types disable `innerHTML` and its relatives, so a key or a value never becomes markup.
@@ -69,12 +69,12 @@ pub enum Resource {
 impl Resource {
     /// Returns the resource that a request asks for. Only a browser gets the page at `/`. Any other
     /// client has probably left the key out of its URL, and gets an error.
-    pub fn find(method: &Method, path: &str, headers: &Headers) -> Option<Self> {
+    pub fn find(method: &Method, path: &str, headers: &HeaderMap) -> Option<Self> {
         if !is_read(method) {
             return None;
         }
         match path {
-            "/" if headers.accepts("text/html") => {
+            "/" if accepts(headers.get(ACCEPT), "text/html") => {
                 Some(Resource::File { media_type: "text/html; charset=utf-8", content: include_str!("index.html") })
             }
             "/ui/" => Some(Resource::Redirect),

@@ -19,7 +19,6 @@ use hyper::server::conn::http1::Builder;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
-use raftkv_etcd::gateway;
 use raftkv_front_end::http::client::ConnectedClient;
 use raftkv_front_end::http::request_body::RequestBody;
 use raftkv_front_end::http::response::{CLOSE, HttpResponse};
@@ -27,7 +26,7 @@ use raftkv_net::Connection;
 use tracing::debug;
 
 use super::http1_socket::{Http1Socket, READ_BUFFER_BYTES_MAX, SharedConnection};
-use crate::dispatch::{self, HEAD_BYTES_MAX};
+use crate::dispatch::{self, HEAD_BYTES_MAX, Route};
 use crate::rest::SharedEvents;
 
 /// Serves the requests of a connection, and then closes it.
@@ -103,12 +102,12 @@ impl Http1Server<'_> {
     async fn respond(&self, request: Request<Incoming>) -> Result<HttpResponse, Infallible> {
         let request = request.map(|body| RequestBody::new(body, None));
         self.client.is_waiting.store(false, Ordering::Relaxed);
+        let route = Route::find(&request);
         let limits = &self.client.api.limits;
-        let write_timeout =
-            if gateway::may_stay_unread(&request) { limits.pause_timeout } else { limits.net.write_timeout };
+        let write_timeout = if route.may_stay_unread() { limits.pause_timeout } else { limits.net.write_timeout };
         self.connection.lock().set_write_timeout(write_timeout);
 
-        let (mut response, is_request_unread) = dispatch::http(self.client, self.events, request).await;
+        let (mut response, is_request_unread) = dispatch::http(self.client, self.events, route, request).await;
         if is_request_unread || self.client.is_over_limit {
             response.headers_mut().insert(CONNECTION, CLOSE);
         }

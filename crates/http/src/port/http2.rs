@@ -20,7 +20,7 @@ use hyper::service::service_fn;
 use hyper::{HeaderMap, Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use raftkv_etcd as etcd;
-use raftkv_etcd::{gateway, grpc};
+use raftkv_etcd::grpc;
 use raftkv_front_end::http::body;
 use raftkv_front_end::http::client::ConnectedClient;
 use raftkv_front_end::http::error::{ApiError, X_ERROR_CODE};
@@ -35,7 +35,7 @@ use tracing::debug;
 
 use super::http2_socket::Http2Socket;
 use super::receive_buffer::stream_bytes;
-use crate::dispatch::{self, HEAD_BYTES_MAX, HEADERS_MAX};
+use crate::dispatch::{self, HEAD_BYTES_MAX, HEADERS_MAX, Route};
 use crate::rest::SharedEvents;
 
 /// The lower bound of [`streams_max`]. Also the number of streams that a client may cancel at once.
@@ -122,10 +122,11 @@ fn respond(
             let method = etcd::Method::of_grpc(request.uri().path());
             (method.is_some_and(etcd::Method::may_stay_unread), dispatch::grpc(&client, method, request).await)
         } else {
-            let may_stay_unread = gateway::may_stay_unread(&request);
+            let route = Route::find(&request);
+            let may_stay_unread = route.may_stay_unread();
             // Boxed, or the task of every gRPC call would be as large as this future.
             // An unread request body needs no action here: it affects only its own stream.
-            let (mut response, _) = Box::pin(dispatch::http(&client, &events, request)).await;
+            let (mut response, _) = Box::pin(dispatch::http(&client, &events, route, request)).await;
             // HTTP/2 forbids this header.
             response.headers_mut().remove(CONNECTION);
             (may_stay_unread, response)

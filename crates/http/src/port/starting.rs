@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::WireProtocol;
-use crate::rest::V1_PREFIX;
+use crate::rest::v1;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// A gRPC client gives up on a connection attempt after this time.
@@ -21,8 +21,7 @@ const HTTP2_WAIT_MAX: Duration = Duration::from_secs(20);
 /// Bounds the memory usage of connections, because the memory budget does not exist yet.
 const CONNECTIONS_MAX: usize = 1024;
 
-const WAITING: &str =
-    "not applied: this member is loading its data, or waiting to bootstrap or join a cluster; its log says why";
+const WAITING: &str = "this member is loading its data, or waiting to bootstrap or join a cluster; its log says why";
 
 /// The client port of a member that is starting.
 #[derive(Clone)]
@@ -105,12 +104,12 @@ fn unavailable(request: &str, wait_reason: Option<String>) -> String {
     // its own wait reason. Two members that wait for each other would otherwise nest their reasons,
     // and log a new reason after each attempt.
     let message = match wait_reason.filter(|_| !request.starts_with("GET /v1/discovery")) {
-        Some(reason) => format!("not applied: this member is waiting to start: {reason}"),
+        Some(reason) => format!("this member is waiting to start: {reason}"),
         None => WAITING.to_owned(),
     };
-    let error = ApiError::new(StatusCode::SERVICE_UNAVAILABLE, message).retry();
+    let error = ApiError::new(StatusCode::SERVICE_UNAVAILABLE, message).not_applied().retry();
     match request.split_once(' ') {
-        Some((method, target)) if target.starts_with(V1_PREFIX) => {
+        Some((method, target)) if target.starts_with(v1::PREFIX) => {
             let writes = !matches!(method, "GET" | "HEAD");
             error.raw_with(PROBLEM, &error.problem(writes, false))
         }

@@ -1,12 +1,13 @@
 //! The headers that change what a request means.
 //!
-//! A *condition* is a header that the client relies on, such as `If-Match` or `Idempotency-Key`. A
-//! handler consumes the conditions that it supports. [`Headers::reject_unused`] then rejects the
-//! others, so that none is silently ignored.
+//! A *condition* is a header that the client relies on, such as `If-Match` or `Idempotency-Key`. Each
+//! endpoint lists the conditions that it supports. [`Headers::check_conditions`] rejects the others,
+//! so that none is silently ignored.
 
-use hyper::header::{ACCEPT, HOST, HeaderMap, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH};
+use hyper::header::{self, ACCEPT, HOST, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Method, StatusCode};
 use raftkv_front_end::http::error::ApiError;
+use raftkv_json_types::StatedOutcome;
 use raftkv_store::{Compare, KeyRange, Operand, Relation};
 
 /// Longest `Idempotency-Key`, in bytes.
@@ -15,7 +16,13 @@ const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
 /// The version that the store compares for a key that does not exist.
 const MISSING_KEY_VERSION: u64 = 0;
 
-static IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+pub const IDEMPOTENCY_KEY: &str = "idempotency-key";
+pub const IF_MATCH: &str = "if-match";
+const IF_NONE_MATCH: &str = "if-none-match";
+
+/// The conditions that [`Headers::preconditions`] reads.
+pub const PRECONDITIONS: &[&str] = &[IF_MATCH, IF_NONE_MATCH, IDEMPOTENCY_KEY];
+
 static X_LEADER_TIMEOUT: HeaderName = HeaderName::from_static("x-leader-timeout");
 static LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
@@ -28,7 +35,6 @@ pub struct Headers {
     pub leader_timeout: Option<HeaderValue>,
     /// A read's `If-None-Match`: the ETags that the client has cached.
     cached_etags: Option<HeaderValue>,
-    /// The conditions that no handler has consumed yet.
     conditions: Vec<(HeaderName, HeaderValue)>,
     is_read: bool,
 }
@@ -37,7 +43,7 @@ pub struct Headers {
 #[derive(Debug, Default)]
 pub struct Preconditions<'k> {
     pub compares: Vec<Compare<'k>>,
-    pub idempotency_key: Option<Vec<u8>>,
+    pub idempotency_key: Option<&'k [u8]>,
 }
 
 impl Preconditions<'_> {
@@ -52,7 +58,7 @@ impl Headers {
         let conditions = headers.iter().filter(|(name, value)| is_condition(name, value, is_read));
         Headers {
             conditions: conditions.map(|(name, value)| (name.clone(), value.clone())).collect(),
-            cached_etags: if is_read { headers.remove(IF_NONE_MATCH) } else { None },
+            cached_etags: if is_read { headers.remove(header::IF_NONE_MATCH) } else { None },
             accept: headers.remove(ACCEPT),
             host: headers.remove(HOST),
             last_event_id: headers.remove(&LAST_EVENT_ID),
@@ -63,7 +69,7 @@ impl Headers {
 
     /// Returns whether the `Accept` header contains `media_type`.
     pub fn accepts(&self, media_type: &str) -> bool {
-        self.accept.as_ref().is_some_and(|accept| accept.to_str().is_ok_and(|accept| accept.contains(media_type)))
+        accepts(self.accept.as_ref(), media_type)
     }
 
     /// Returns whether the client has cached the value with this ETag.
@@ -74,60 +80,71 @@ impl Headers {
         cached_etags.trim() == "*" || cached_etags.split(',').any(|tag| parse_etag(tag) == Some(revision))
     }
 
-    /// Returns whether the request has an `Idempotency-Key`.
-    pub fn is_idempotent(&self) -> bool {
-        self.conditions.iter().any(|(name, _)| *name == IDEMPOTENCY_KEY)
+    /// Rejects a condition that is not among the `accepted` ones or is duplicated, and an invalid
+    /// `Idempotency-Key`.
+    pub fn check_conditions(&self, accepted: &[&str]) -> Result<(), ApiError> {
+        for (index, (name, value)) in self.conditions.iter().enumerate() {
+            let is_duplicate = self.conditions[..index].iter().any(|(earlier, _)| earlier == name);
+            if is_duplicate || !accepted.contains(&name.as_str()) {
+                return Err(self.unsupported(name.as_str()));
+            }
+            if name.as_str() == IDEMPOTENCY_KEY {
+                check_idempotency_key(value.as_bytes())?;
+            }
+        }
+        Ok(())
     }
 
-    /// Consumes the preconditions for writing `key`.
-    pub fn preconditions<'k>(&mut self, key: &'k [u8]) -> Result<Preconditions<'k>, ApiError> {
+    /// Returns the preconditions for writing `key`.
+    pub fn preconditions<'k>(&'k self, key: &'k [u8]) -> Result<Preconditions<'k>, ApiError> {
         let mut compares = Vec::new();
-        if let Some(header) = self.take_condition(&IF_MATCH) {
-            let (relation, operand) = match EtagPattern::parse(&header)? {
+        if let Some(header) = self.condition(IF_MATCH) {
+            let (relation, operand) = match EtagPattern::parse(header)? {
                 EtagPattern::Revision(revision) => (Relation::Equal, Operand::ModRevision(revision)),
                 EtagPattern::Any => (Relation::NotEqual, Operand::Version(MISSING_KEY_VERSION)),
             };
             compares.push(Compare { keys: KeyRange::One(key.into()), relation, operand });
         }
-        if let Some(header) = self.take_condition(&IF_NONE_MATCH) {
-            let (relation, operand) = match EtagPattern::parse(&header)? {
+        if let Some(header) = self.condition(IF_NONE_MATCH) {
+            let (relation, operand) = match EtagPattern::parse(header)? {
                 EtagPattern::Revision(revision) => (Relation::NotEqual, Operand::ModRevision(revision)),
                 EtagPattern::Any => (Relation::Equal, Operand::Version(MISSING_KEY_VERSION)),
             };
             compares.push(Compare { keys: KeyRange::One(key.into()), relation, operand });
         }
-        Ok(Preconditions { compares, idempotency_key: self.idempotency_key()? })
+        Ok(Preconditions { compares, idempotency_key: self.idempotency_key() })
     }
 
-    /// Consumes the `Idempotency-Key`.
-    pub fn idempotency_key(&mut self) -> Result<Option<Vec<u8>>, ApiError> {
-        let Some(id) = self.take_condition(&IDEMPOTENCY_KEY) else { return Ok(None) };
-        if (1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&id.len()) && id.as_bytes().iter().all(u8::is_ascii_graphic) {
-            return Ok(Some(id.as_bytes().to_vec()));
+    pub fn idempotency_key(&self) -> Option<&[u8]> {
+        self.condition(IDEMPOTENCY_KEY).map(HeaderValue::as_bytes)
+    }
+
+    /// Returns whether the request has `If-Match: *`, for a resource without ETags.
+    pub fn must_exist(&self) -> Result<bool, ApiError> {
+        match self.condition(IF_MATCH) {
+            Some(value) if value != "*" => Err(self.unsupported(IF_MATCH)),
+            value => Ok(value.is_some()),
         }
-        Err(ApiError::bad_request(format!(
-            "not applied: an Idempotency-Key must have 1 to {IDEMPOTENCY_KEY_BYTES_MAX} visible ASCII characters"
-        )))
     }
 
-    /// Consumes `If-Match: *`, for a resource without ETags. Returns whether it was present.
-    pub fn must_exist(&mut self) -> bool {
-        self.conditions.extract_if(.., |(name, value)| *name == IF_MATCH && *value == "*").count() > 0
+    fn condition(&self, name: &str) -> Option<&HeaderValue> {
+        self.conditions.iter().find(|(other, _)| other.as_str() == name).map(|(_, value)| value)
     }
 
-    fn take_condition(&mut self, name: &HeaderName) -> Option<HeaderValue> {
-        let index = self.conditions.iter().position(|(other, _)| other == name)?;
-        Some(self.conditions.swap_remove(index).1)
+    fn unsupported(&self, name: &str) -> ApiError {
+        let outcome = if self.is_read { StatedOutcome::NotRead } else { StatedOutcome::NotApplied };
+        let status = if name == "expect" { StatusCode::EXPECTATION_FAILED } else { StatusCode::BAD_REQUEST };
+        let reason = format!("the header {name} is duplicated or unsupported for this request");
+        ApiError::new(status, reason).stating(outcome).advise("; omit it")
     }
+}
 
-    /// Rejects the conditions that no handler consumed.
-    pub fn reject_unused(&self) -> Result<(), ApiError> {
-        let Some((name, _)) = self.conditions.first() else { return Ok(()) };
-        let outcome = if self.is_read { "not read" } else { "not applied" };
-        let status = if *name == "expect" { StatusCode::EXPECTATION_FAILED } else { StatusCode::BAD_REQUEST };
-        let reason = format!("{outcome}: the header {name} is duplicated or unsupported for this request; omit it");
-        Err(ApiError::new(status, reason))
+fn check_idempotency_key(key: &[u8]) -> Result<(), ApiError> {
+    if (1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&key.len()) && key.iter().all(u8::is_ascii_graphic) {
+        return Ok(());
     }
+    let reason = format!("an Idempotency-Key must have 1 to {IDEMPOTENCY_KEY_BYTES_MAX} visible ASCII characters");
+    Err(ApiError::bad_request(reason).not_applied())
 }
 
 /// The value of `If-Match` or `If-None-Match` in a write.
@@ -145,11 +162,16 @@ impl EtagPattern {
             return Ok(EtagPattern::Any);
         }
         let Some(revision) = parse_etag(text) else {
-            let reason = "not applied: If-Match and If-None-Match accept * or one ETag of this key, such as \"7\"";
-            return Err(ApiError::bad_request(reason));
+            let reason = "If-Match and If-None-Match accept * or one ETag of this key, such as \"7\"";
+            return Err(ApiError::bad_request(reason).not_applied());
         };
         Ok(EtagPattern::Revision(revision))
     }
+}
+
+/// Returns whether the value of an `Accept` header contains `media_type`.
+pub fn accepts(accept: Option<&HeaderValue>, media_type: &str) -> bool {
+    accept.is_some_and(|accept| accept.to_str().is_ok_and(|accept| accept.contains(media_type)))
 }
 
 pub fn is_read(method: &Method) -> bool {

@@ -1,39 +1,22 @@
-//! Names the operation, the key and the outcome of an HTTP request, for the metrics and the log.
+//! Names the key and the outcome of an HTTP request, for the metrics and the log.
 
-use hyper::{Method, StatusCode, Uri};
+use hyper::{StatusCode, Uri};
 use percent_encoding::percent_decode_str;
 use raftkv_front_end::metrics::{Operation, OutcomeLabel};
 
 use super::parameters::Parameters;
-use super::target::Route;
-use super::v1;
-
-/// Returns the operation of a request, whether or not it is valid.
-pub fn operation(method: &Method, path: &str) -> Operation {
-    if let Some(path) = path.strip_prefix(v1::PREFIX) {
-        return v1::operation(method, path);
-    }
-    let key = path.strip_prefix('/').unwrap_or(path);
-    match (Route::of(key.as_bytes()), method) {
-        (Route::Ops(_), _) => Operation::Status,
-        (Route::Key, &Method::GET | &Method::HEAD) => Operation::Get,
-        (Route::Key, &Method::PUT) => Operation::Put,
-        // As in raftexample, `POST /3` adds member 3, and `DELETE /3` removes it.
-        (Route::Key, &Method::POST | &Method::DELETE) => Operation::Members,
-        (Route::Key | Route::Reserved, _) => Operation::Other,
-    }
-}
+use super::{target, v1};
 
 /// Returns the key, the prefix or the lock that a request names. It is empty if there is none.
 pub fn subject(uri: &Uri) -> Vec<u8> {
     let Some(path) = uri.path().strip_prefix(v1::PREFIX) else {
-        let key = Vec::from_iter(percent_decode_str(uri.path()).skip(1));
-        return if Route::of(&key) == Route::Key { key } else { Vec::new() };
+        let is_key = target::reserved(uri.path()).is_none();
+        return if is_key { percent_decode_str(uri.path()).skip(1).collect() } else { Vec::new() };
     };
     if let Some(("kv" | "locks", key)) = path.split_once('/') {
         return percent_decode_str(key).collect();
     }
-    let mut parameters = Parameters::parse(uri.query()).unwrap_or_default();
+    let mut parameters = Parameters::parse(uri.query().unwrap_or_default()).unwrap_or_default();
     ["key", "prefix", "start"].into_iter().find_map(|name| parameters.bytes(name)).unwrap_or_default().into_owned()
 }
 

@@ -2,121 +2,84 @@
 //! Also rejects requests for reserved names.
 
 use hyper::http::HeaderValue;
-use hyper::http::request::Parts;
 use hyper::{Method, StatusCode, Uri};
 use raftkv_front_end::Api;
-use raftkv_front_end::http::client::ConnectedClient;
 use raftkv_front_end::http::error::ApiError;
-use raftkv_front_end::http::response::{HttpResponse, JSON, ResponseBuilder, TEXT};
+use raftkv_front_end::http::response::{JSON, TEXT};
 use raftkv_json_types::{Health, Status, Versions};
-use raftkv_store::Session;
 use serde::Serialize;
 use tokio::time::timeout;
 
-use super::HttpRequest;
-use super::target::{OpsEndpoint, RESERVED, Route};
+use super::request::ApiRequest;
+use super::response::{HandlerResult, ResponseContent, Success};
+use super::target::RESERVED;
 
-/// `OPTIONS` counts as `GET`, because HAProxy checks with it by default.
-const ALLOW: &str = "GET, HEAD, OPTIONS";
+/// The methods of each operational endpoint.
+pub const ALLOW: &str = "GET, HEAD, OPTIONS";
 const PROMETHEUS: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 
-/// Responds to a request for a reserved path. `endpoint` is `None` if the path is unused.
-pub async fn respond(
-    request: &HttpRequest<'_>,
-    kv: Session<'_>,
-    endpoint: Option<OpsEndpoint>,
-    builder: ResponseBuilder,
-) -> HttpResponse {
-    let result = match (request.method, endpoint) {
-        (&Method::PUT, _) => Err(ApiError::new(
-            StatusCode::CONFLICT,
-            format!("not applied: these paths are reserved: {RESERVED}; choose another key"),
-        )),
-        (&Method::GET | &Method::HEAD | &Method::OPTIONS, Some(endpoint)) => {
-            content(request, kv, endpoint).await.map_err(|error| error.explain_denial(kv))
+/// An endpoint that needs no session.
+#[derive(Debug, Clone, Copy)]
+pub enum PublicEndpoint {
+    Metrics,
+    /// Compatible with etcd's `/health`.
+    Health,
+    Livez,
+    Readyz,
+    Version,
+}
+
+impl PublicEndpoint {
+    pub async fn serve(self, api: &Api, uri: &Uri) -> HandlerResult {
+        match self {
+            PublicEndpoint::Metrics => Ok(content(PROMETHEUS, raftkv_front_end::metrics::scrape(api).await)),
+            PublicEndpoint::Health => Ok(health(api, uri.query().unwrap_or_default()).await),
+            // Any response proves liveness.
+            PublicEndpoint::Livez => Ok(content(TEXT, "ok\n".into())),
+            PublicEndpoint::Readyz => ready(api).await.map(|()| content(TEXT, "ok\n".into())),
+            PublicEndpoint::Version => Ok(content(JSON, json(&versions(api)))),
         }
-        (&Method::GET | &Method::HEAD | &Method::OPTIONS, None) => {
-            Err(ApiError::new(StatusCode::NOT_FOUND, "this path is reserved; the keys are under /v1/kv/"))
-        }
-        _ => Err(ApiError::method(ALLOW)),
-    };
-    to_response(result, builder)
-}
-
-/// Responds to a request at the metrics port, which has only endpoints that need no credentials.
-pub async fn respond_at_metrics_port(api: &Api, request: Parts) -> HttpResponse {
-    let route = Route::of(request.uri.path().trim_start_matches('/').as_bytes());
-    let result = match (request.method, route) {
-        (Method::GET | Method::HEAD | Method::OPTIONS, Route::Ops(endpoint)) => {
-            public_content(api, &request.uri, endpoint).await
-        }
-        (_, Route::Ops(_)) => Err(ApiError::method(ALLOW)),
-        (_, Route::Key | Route::Reserved) => Err(not_public()),
-    };
-    to_response(result, ResponseBuilder::new(request.headers))
-}
-
-fn not_public() -> ApiError {
-    let reason = "this port serves only /metrics, /health, /livez, /readyz and /version; use the client port";
-    ApiError::new(StatusCode::NOT_FOUND, reason)
-}
-
-/// The response of an endpoint.
-struct OpsContent {
-    status: StatusCode,
-    media_type: HeaderValue,
-    body: String,
-}
-
-fn to_response(result: Result<OpsContent, ApiError>, builder: ResponseBuilder) -> HttpResponse {
-    match result {
-        Ok(OpsContent { status, media_type, body }) => builder.content(status, media_type, body),
-        Err(rejection) => builder.rejection(&rejection),
     }
 }
 
-async fn content(request: &HttpRequest<'_>, kv: Session<'_>, endpoint: OpsEndpoint) -> Result<OpsContent, ApiError> {
-    request.headers.reject_unused()?;
-    if endpoint == OpsEndpoint::Status {
-        let body = status(request.client, kv).await?;
-        return Ok(OpsContent { status: StatusCode::OK, media_type: JSON, body });
+/// Returns the error for a reserved path that has no endpoint for the method.
+pub fn reserved(request: &ApiRequest<'_>) -> ApiError {
+    match *request.method {
+        Method::PUT => ApiError::new(StatusCode::CONFLICT, format!("these paths are reserved: {RESERVED}"))
+            .not_applied()
+            .advise("; choose another key"),
+        Method::GET | Method::HEAD | Method::OPTIONS => {
+            ApiError::new(StatusCode::NOT_FOUND, "this path is reserved; the keys are under /v1/kv/")
+        }
+        _ => ApiError::method(ALLOW),
     }
-    public_content(&request.client.api, request.uri, endpoint).await
 }
 
-async fn public_content(api: &Api, uri: &Uri, endpoint: OpsEndpoint) -> Result<OpsContent, ApiError> {
-    let (media_type, body) = match endpoint {
-        OpsEndpoint::Metrics => (PROMETHEUS, raftkv_front_end::metrics::scrape(api).await),
-        OpsEndpoint::Health => {
-            let reason = unhealthy_reason(api, uri.query().unwrap_or_default()).await;
-            let status = if reason.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-            let health = Health { health: reason.is_empty().to_string(), reason: reason.to_owned() };
-            // As in etcd, only a failure ends with a newline. Monitors compare the whole body.
-            let body = if reason.is_empty() { json(&health) } else { json(&health) + "\n" };
-            return Ok(OpsContent { status, media_type: JSON, body });
-        }
-        // Any response proves liveness.
-        OpsEndpoint::Livez => (TEXT, "ok\n".into()),
-        OpsEndpoint::Readyz => {
-            ready(api).await?;
-            (TEXT, "ok\n".into())
-        }
-        OpsEndpoint::Version => {
-            let server = api.limits.etcd_version;
-            let cluster = server.without_patch().to_string();
-            let versions = Versions {
-                api: ["raftexample", "v1", "etcd v3"].map(str::to_owned).into(),
-                etcdcluster: cluster.clone(),
-                etcdserver: server.to_string(),
-                storage: cluster,
-                version: env!("CARGO_PKG_VERSION").to_owned(),
-            };
-            (JSON, json(&versions))
-        }
-        // Only the metrics port gets here. On the client port, `content` serves `/status`.
-        OpsEndpoint::Status => return Err(not_public()),
-    };
-    Ok(OpsContent { status: StatusCode::OK, media_type, body })
+fn content(media_type: HeaderValue, body: String) -> Success {
+    let content = ResponseContent::Whole(media_type, body.into());
+    Success { status: StatusCode::OK, header: None, etag: None, content }
+}
+
+fn versions(api: &Api) -> Versions {
+    let server = api.limits.etcd_version;
+    let cluster = server.without_patch().to_string();
+    Versions {
+        api: ["raftexample", "v1", "etcd v3"].map(str::to_owned).into(),
+        etcdcluster: cluster.clone(),
+        etcdserver: server.to_string(),
+        storage: cluster,
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+    }
+}
+
+async fn health(api: &Api, query: &str) -> Success {
+    let reason = unhealthy_reason(api, query).await;
+    let body = json(&Health { health: reason.is_empty().to_string(), reason: reason.to_owned() });
+    if reason.is_empty() {
+        return content(JSON, body);
+    }
+    // As in etcd, only a failure ends with a newline. Monitors compare the whole body.
+    Success { status: StatusCode::SERVICE_UNAVAILABLE, ..content(JSON, body + "\n") }
 }
 
 /// Returns etcd's reason for an unhealthy member, or an empty string.
@@ -144,13 +107,14 @@ async fn ready(api: &Api) -> Result<(), ApiError> {
     Err(unavailable(format!("not ready: {why}")))
 }
 
-async fn status(client: &ConnectedClient, kv: Session<'_>) -> Result<String, ApiError> {
-    let limit = client.api.limits.probe_timeout;
-    let member = match timeout(limit, kv.status()).await {
-        Ok(status) => status.map_err(ApiError::read_failed)?,
+pub async fn status(request: &ApiRequest<'_>) -> HandlerResult {
+    let limit = request.api.limits.probe_timeout;
+    let member = match timeout(limit, request.kv.status()).await {
+        Ok(status) => status?,
         Err(_) => return Err(unavailable(format!("this member did not respond within {limit:?}"))),
     };
-    Ok(json(&Status { backup: Some((client.options.backup_status)()), ..member }) + "\n")
+    let status = Status { backup: Some((request.client.options.backup_status)()), ..member };
+    Ok(content(JSON, json(&status) + "\n"))
 }
 
 fn json(body: &impl Serialize) -> String {

@@ -1,5 +1,5 @@
-//! The query string. Handlers consume parameters by name, and any leftover is rejected, so that a
-//! typo is never ignored.
+//! The query string. An unknown parameter is rejected, so that a typo is never ignored. Handlers
+//! consume the others by name.
 
 use std::borrow::Cow;
 
@@ -15,15 +15,11 @@ type Decoded<'a> = Cow<'a, [u8]>;
 pub struct Parameters<'a> {
     /// The names and values that no handler has consumed yet.
     rest: Vec<(Decoded<'a>, Decoded<'a>)>,
-    /// The names that the handler has asked for, which an error lists as advice. `None` for a
-    /// request without a query, to save the allocation.
-    accepted: Option<Vec<&'static str>>,
 }
 
 impl<'a> Parameters<'a> {
-    pub fn parse(query: Option<&'a str>) -> Result<Self, ApiError> {
+    pub fn parse(query: &'a str) -> Result<Self, ApiError> {
         let mut parameters = Vec::new();
-        let Some(query) = query else { return Ok(Parameters::default()) };
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             let name = decode(name);
@@ -32,7 +28,26 @@ impl<'a> Parameters<'a> {
             }
             parameters.push((name, decode(value)));
         }
-        Ok(Parameters { rest: parameters, accepted: Some(Vec::new()) })
+        Ok(Parameters { rest: parameters })
+    }
+
+    /// Parses a query that may have only the `accepted` parameters.
+    pub fn parse_only(query: &'a str, accepted: &[&str]) -> Result<Self, ApiError> {
+        let parameters = Parameters::parse(query)?;
+        let is_accepted = |name: &[u8]| accepted.iter().any(|other| other.as_bytes() == name);
+        let Some((name, _)) = parameters.rest.iter().find(|(name, _)| !is_accepted(name)) else {
+            return Ok(parameters);
+        };
+        let advice = match accepted {
+            [] => "; this request takes no parameters; write a question mark in a key as %3F".to_owned(),
+            _ => format!("; this request accepts {}", accepted.join(", ")),
+        };
+        Err(ApiError::bad_request(format!("unknown parameter {}", quoted(name))).advise(&advice))
+    }
+
+    /// Returns whether all parameters have been consumed.
+    pub fn is_empty(&self) -> bool {
+        self.rest.is_empty()
     }
 
     /// Returns whether a parameter with this value is still unconsumed.
@@ -42,9 +57,6 @@ impl<'a> Parameters<'a> {
 
     /// Consumes a parameter with an arbitrary value.
     pub fn bytes(&mut self, name: &'static str) -> Option<Decoded<'a>> {
-        if let Some(accepted) = &mut self.accepted {
-            accepted.push(name);
-        }
         let index = self.rest.iter().position(|(other, _)| *other == name.as_bytes())?;
         Some(self.rest.swap_remove(index).1)
     }
@@ -103,26 +115,9 @@ impl<'a> Parameters<'a> {
         Ok(consistency.unwrap_or(Consistency::Linearizable))
     }
 
-    /// Consumes `consistency=` and rejects all other parameters.
-    pub fn only_consistency(mut self) -> Result<Consistency, ApiError> {
-        let consistency = self.consistency()?;
-        self.reject_unused()?;
-        Ok(consistency)
-    }
-
     /// Consumes a range, if there is one: `prefix=`, or `start=` and `end=`, or `key=`.
     pub fn range(&mut self) -> Result<Option<KeyRange<'static>>, ApiError> {
         range(["key", "prefix", "start", "end"].map(|name| self.bytes(name).map(Cow::into_owned)))
-    }
-
-    /// Rejects the parameters that no handler consumed.
-    pub fn reject_unused(&self) -> Result<(), ApiError> {
-        let Some((name, _)) = self.rest.first() else { return Ok(()) };
-        let advice = match self.accepted.as_deref().unwrap_or_default() {
-            [] => "this request takes no parameters; write a question mark in a key as %3F".to_owned(),
-            accepted => format!("this request accepts {}", accepted.join(", ")),
-        };
-        Err(ApiError::bad_request(format!("unknown parameter {}; {advice}", quoted(name))))
     }
 }
 
@@ -176,21 +171,21 @@ mod tests {
 
     #[test]
     fn parameters_are_decoded_and_all_taken() {
-        let mut parameters = Parameters::parse(Some("prefix=a%2Fb+c%2B&limit=5&keys_only&ttl=2m")).unwrap();
+        let mut parameters = Parameters::parse("prefix=a%2Fb+c%2B&limit=5&keys_only&ttl=2m").unwrap();
         assert_eq!(parameters.range().unwrap(), Some(KeyRange::Prefix(b"a/b c+"[..].into())));
         assert_eq!((parameters.number("limit").unwrap(), parameters.flag("keys_only").unwrap()), (Some(5), true));
-        assert!(parameters.reject_unused().unwrap_err().line().contains("'ttl'"));
+        assert!(!parameters.is_empty());
         assert_eq!(parameters.millis("ttl").unwrap(), Some(120_000));
-        assert!(parameters.reject_unused().is_ok());
+        assert!(parameters.is_empty());
     }
 
     #[test]
     fn unknown_query_is_rejected() {
-        let consistency = |query| Parameters::parse(query)?.only_consistency();
-        for query in [None, Some(""), Some("consistency=linearizable"), Some("&consistency=linearizable&")] {
+        let consistency = |query| Parameters::parse_only(query, &["consistency"])?.consistency();
+        for query in ["", "consistency=linearizable", "&consistency=linearizable&"] {
             assert_eq!(consistency(query).unwrap(), Consistency::Linearizable, "{query:?}");
         }
-        assert_eq!(consistency(Some("consistency=stale")).unwrap(), Consistency::Stale);
+        assert_eq!(consistency("consistency=stale").unwrap(), Consistency::Stale);
         for (query, named) in [
             ("consistency=Stale", "'Stale'"),
             ("consistency", "not ''"),
@@ -198,21 +193,19 @@ mod tests {
             ("x", "'x'"),
             ("consistency=stale&consistency=linearizable", "twice"),
         ] {
-            let rejection = consistency(Some(query)).unwrap_err();
+            let rejection = consistency(query).unwrap_err();
             assert!(rejection.line().contains(named), "{query}: {}", rejection.line());
         }
-        assert!(Parameters::parse(Some("consistency=stale")).unwrap().reject_unused().is_err());
+        assert!(Parameters::parse_only("consistency=stale", &[]).is_err());
     }
 
     #[test]
     fn wrong_parameter_is_rejected() {
-        assert!(Parameters::parse(Some("a=1&a=2")).is_err());
-        assert!(Parameters::parse(Some("prev=yes")).unwrap().flag("prev").is_err());
-        assert!(Parameters::parse(Some("prefix=a&key=b")).unwrap().range().is_err());
+        assert!(Parameters::parse("a=1&a=2").is_err());
+        assert!(Parameters::parse("prev=yes").unwrap().flag("prev").is_err());
+        assert!(Parameters::parse("prefix=a&key=b").unwrap().range().is_err());
         for number in ["", "-1", "+1", "x", "99999999999999999999"] {
-            assert!(
-                Parameters::parse(Some(&format!("n={}", number.replace('+', "%2B")))).unwrap().number("n").is_err()
-            );
+            assert!(Parameters::parse(&format!("n={}", number.replace('+', "%2B"))).unwrap().number("n").is_err());
         }
         assert_eq!(parse_millis("1h30m"), Some(5_400_000));
         for time in ["", "5", "s", "0s", "-1s", "1x", "1us", "3661d", "99999999999999d"] {

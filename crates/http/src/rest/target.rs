@@ -1,66 +1,41 @@
-//! Parses a request path into a key or an endpoint.
+//! Parses the key in a request path.
 //!
 //! The key is the path without its first slash, percent-decoded once. It can contain any bytes,
 //! also `..` and empty segments. Some prefixes and names are reserved for endpoints. A name is
 //! reserved only as a whole: `metrics/x` is a key.
 
 use std::borrow::Cow;
+use std::iter::zip;
 
-use hyper::Uri;
 use percent_encoding::percent_decode;
 use raftkv_front_end::http::error::ApiError;
 use raftkv_store::{self as store, KEY_BYTES_MAX};
 
-const RESERVED_PREFIXES: [&[u8]; 7] = [b"api/", b"v1/", b"v2/", b"v3/", b"v3beta/", b"raft/", b"ui/"];
+const RESERVED_NAMES: [&str; 6] = ["/metrics", "/health", "/livez", "/readyz", "/version", "/status"];
+const RESERVED_PREFIXES: [&str; 7] = ["/api/", "/v1/", "/v2/", "/v3/", "/v3beta/", "/raft/", "/ui/"];
+
+/// One more than the longest reserved name or prefix, so that a longer key differs from each name.
+const DECISIVE_BYTES: usize = 9;
 
 /// The reserved names, for error messages.
 pub const RESERVED: &str = "api/… v1/… v2/… v3/… v3beta/… raft/… ui/… metrics health livez readyz version status";
 
-/// What a path names.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Route {
-    Key,
-    Ops(OpsEndpoint),
-    /// A reserved name without an endpoint.
-    Reserved,
-}
-
-/// The endpoints for operators.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum OpsEndpoint {
-    Metrics,
-    /// Compatible with etcd's `/health`.
-    Health,
-    Livez,
-    Readyz,
-    Version,
-    Status,
-}
-
-impl Route {
-    pub fn of(key: &[u8]) -> Self {
-        match key {
-            b"metrics" => Route::Ops(OpsEndpoint::Metrics),
-            b"health" => Route::Ops(OpsEndpoint::Health),
-            b"livez" => Route::Ops(OpsEndpoint::Livez),
-            b"readyz" => Route::Ops(OpsEndpoint::Readyz),
-            b"version" => Route::Ops(OpsEndpoint::Version),
-            b"status" => Route::Ops(OpsEndpoint::Status),
-            _ if RESERVED_PREFIXES.iter().any(|prefix| key.starts_with(prefix)) => Route::Reserved,
-            _ => Route::Key,
-        }
+/// Returns the reserved name or prefix that a path has in any spelling, such as `/metrics` for
+/// `/%6detrics`.
+pub fn reserved(path: &str) -> Option<&'static str> {
+    // Decodes only the start, which needs no allocation.
+    let mut buffer = [0; DECISIVE_BYTES];
+    let mut length = 0;
+    for (slot, byte) in zip(&mut buffer, percent_decode(path.as_bytes())) {
+        *slot = byte;
+        length += 1;
     }
+    let start = &buffer[..length];
+    let name = RESERVED_NAMES.iter().find(|name| start == name.as_bytes());
+    name.or_else(|| RESERVED_PREFIXES.iter().find(|prefix| start.starts_with(prefix.as_bytes()))).copied()
 }
 
-/// Returns the key that a target names, with 1 to [`KEY_BYTES_MAX`] bytes.
-pub fn key(uri: &Uri) -> Result<Cow<'_, [u8]>, ApiError> {
-    let Some(path) = uri.path().strip_prefix('/') else {
-        return Err(ApiError::bad_request("the request target has no path"));
-    };
-    decode_key(path)
-}
-
-/// Decodes a key in a path.
+/// Decodes a key in a path. The key has 1 to [`KEY_BYTES_MAX`] bytes.
 pub fn decode_key(path: &str) -> Result<Cow<'_, [u8]>, ApiError> {
     let key = decode(path.as_bytes()).ok_or_else(|| {
         ApiError::bad_request("malformed percent escape in the key; a percent sign itself is written %25")
@@ -114,13 +89,12 @@ mod tests {
 
     #[test]
     fn reserved_key_is_rejected_in_any_spelling() {
-        let named = |path: &str| Route::of(&key(&path.parse().unwrap()).unwrap());
-        assert_eq!(named("/metrics"), Route::Ops(OpsEndpoint::Metrics));
-        assert_eq!(named("/%6detrics"), Route::Ops(OpsEndpoint::Metrics));
-        assert_eq!(named("/%61pi/v1"), Route::Reserved);
-        assert_eq!(named("/raft/stream"), Route::Reserved);
+        assert_eq!(reserved("/metrics"), Some("/metrics"));
+        assert_eq!(reserved("/%6detrics"), Some("/metrics"));
+        assert_eq!(reserved("/%61pi/v1"), Some("/api/"));
+        assert_eq!(reserved("/raft/stream"), Some("/raft/"));
         for key in ["/metricsx", "/metrics/", "/api", "//api/", "/v4/", "/API/", "/x/api/"] {
-            assert_eq!(named(key), Route::Key, "{key}");
+            assert_eq!(reserved(key), None, "{key}");
         }
     }
 

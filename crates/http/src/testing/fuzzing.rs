@@ -9,8 +9,8 @@ use raftkv_front_end::http::error::ApiError;
 use raftkv_store::{Credentials, KEY_BYTES_MAX, LastPassword, MemberId, PeerUrl, URLS_MAX};
 
 use crate::rest::parameters::Parameters;
-use crate::rest::target::{Route, key};
-use crate::rest::v1::{addresses, member_id};
+use crate::rest::target::{decode_key, reserved};
+use crate::rest::v1::members::{addresses, member_id};
 
 /// Largest error response, in bytes. It must stay short even if it quotes a long request.
 const ERROR_BYTES_MAX: usize = 1024;
@@ -19,30 +19,29 @@ const ERROR_BYTES_MAX: usize = 1024;
 /// line.
 pub fn target(bytes: &[u8]) {
     let Ok(uri) = Uri::try_from(bytes) else { return };
-    match key(&uri) {
+    let Some(path) = uri.path().strip_prefix('/') else { return };
+    match decode_key(path) {
         Ok(found) => {
             assert!((1..=KEY_BYTES_MAX).contains(&found.len()));
-            let escaped: Uri = format!("/{}", percent_encode(&found, NON_ALPHANUMERIC))
-                .parse()
-                .expect("an escaped key is a valid path");
-            let again = key(&escaped).expect("an escaped key is a valid key");
-            assert_eq!((&again, Route::of(&again)), (&found, Route::of(&found)));
-            match member_id(&found, "usage") {
+            let escaped = format!("/{}", percent_encode(&found, NON_ALPHANUMERIC));
+            let again = decode_key(&escaped[1..]).expect("an escaped key is a valid key");
+            assert_eq!((&again, reserved(&escaped)), (&found, reserved(uri.path())));
+            match member_id(&found, || ApiError::bad_request("usage")) {
                 Ok(id) => assert!(id != MemberId(0) && found.iter().all(u8::is_ascii_digit)),
                 Err(rejection) => one_line(&rejection),
             }
         }
         Err(rejection) => one_line(&rejection),
     }
-    let query = uri.query();
-    let parse = || Parameters::parse(query);
-    match (parse().and_then(Parameters::only_consistency), parse().and_then(|parameters| parameters.reject_unused())) {
+    let query = uri.query().unwrap_or_default();
+    let consistency = Parameters::parse_only(query, &["consistency"]).and_then(|mut parsed| parsed.consistency());
+    match (consistency, Parameters::parse_only(query, &[]).map(drop)) {
         (Ok(_), Err(rejection)) | (Err(rejection), Ok(())) => one_line(&rejection),
         (Err(rejection), Err(other)) => {
             one_line(&rejection);
             one_line(&other);
         }
-        (Ok(_), Ok(())) => assert!(query.is_none_or(|query| query.bytes().all(|byte| byte == b'&'))),
+        (Ok(_), Ok(())) => assert!(query.bytes().all(|byte| byte == b'&')),
     }
 }
 

@@ -71,6 +71,6 @@ async fn metrics_are_served_while_the_node_is_stalled() {
 
 #[test]
 fn preflight_is_not_counted_as_a_write() {
-    let operation = crate::rest::operation(&hyper::Method::OPTIONS, "/v1/kv/k");
+    let operation = crate::rest::Endpoint::find(&hyper::Method::OPTIONS, "/v1/kv/k").operation;
     assert!(matches!(operation, raftkv_front_end::metrics::Operation::Other));
 }

@@ -1,7 +1,6 @@
 //! `/v1/auth`: turns authentication on and off, and issues and revokes tokens. Also has what the
 //! handlers of users and roles share.
 
-use hyper::Method;
 use percent_encoding::percent_decode_str;
 use raftkv_base::text::decode_body;
 use raftkv_front_end::UNAUTHENTICATED_BYTES_MAX;
@@ -13,43 +12,35 @@ use serde::de::DeserializeOwned;
 
 use super::{ApiRequest, HandlerResult, Success};
 
-pub async fn status(mut request: ApiRequest<'_>) -> HandlerResult {
-    match *request.method {
-        Method::GET | Method::HEAD => {
-            let consistency = request.parameters.consistency()?;
-            request.reject_unused()?;
-            let Revisioned { header, value } = request.kv.auth_status(consistency).await.map_err(ApiError::read)?;
-            Ok(Success::json(header, &AuthSetting { enabled: value.is_enabled }))
-        }
-        Method::PUT => {
-            request.reject_unused()?;
-            let SetAuthRequest { enabled } = read_json(&mut request, r#"{"enabled": true}"#).await?;
-            change(&request, if enabled { AuthChange::Enable } else { AuthChange::Disable }).await
-        }
-        _ => Err(ApiError::method("GET, HEAD, PUT")),
-    }
+pub async fn get(request: &mut ApiRequest<'_>) -> HandlerResult {
+    let consistency = request.parameters.consistency()?;
+    let Revisioned { header, value } = request.kv.auth_status(consistency).await?;
+    Ok(Success::json(header, &AuthSetting { enabled: value.is_enabled }))
 }
 
-/// Logs in, or logs out.
-pub async fn tokens(mut request: ApiRequest<'_>) -> HandlerResult {
-    request.reject_unused()?;
-    if request.method == Method::DELETE {
-        return Ok(Success::done(request.kv.log_out().await.map_err(ApiError::write)?.header));
-    } else if request.method != Method::POST {
-        return Err(ApiError::method("POST, DELETE"));
-    }
-    let LoginRequest { user, password } = read_json(&mut request, r#"{"user": "…", "password": "…"}"#).await?;
+pub async fn put(request: &mut ApiRequest<'_>) -> HandlerResult {
+    let SetAuthRequest { enabled } = read_json(request, r#"{"enabled": true}"#).await?;
+    change(request, if enabled { AuthChange::Enable } else { AuthChange::Disable }).await
+}
+
+pub async fn log_in(request: &mut ApiRequest<'_>) -> HandlerResult {
+    let LoginRequest { user, password } = read_json(request, r#"{"user": "…", "password": "…"}"#).await?;
     let issued = request.kv.issue_token(&user, &password, &request.client.last_password).await;
-    let Revisioned { header, value: token } = issued.map_err(ApiError::write)?;
+    let Revisioned { header, value: token } = issued?;
     Ok(Success::json(header, &Token { token }))
 }
 
-pub async fn change(request: &ApiRequest<'_>, change: AuthChange) -> HandlerResult {
-    Ok(Success::done(request.kv.change_auth(change).await.map_err(ApiError::write)?.header))
+pub async fn log_out(request: &ApiRequest<'_>) -> HandlerResult {
+    Ok(Success::done(request.kv.log_out().await?.header))
 }
 
-/// Decodes the name of a user or a role in a path.
-pub fn name(segment: &str) -> Result<String, ApiError> {
+pub async fn change(request: &ApiRequest<'_>, change: AuthChange) -> HandlerResult {
+    Ok(Success::done(request.kv.change_auth(change).await?.header))
+}
+
+/// Decodes the name of a user or a role, which is at `placeholder` in the path.
+pub fn name(request: &ApiRequest<'_>, placeholder: &str) -> Result<String, ApiError> {
+    let segment = request.argument(placeholder);
     let name =
         percent_decode_str(segment).decode_utf8().map_err(|_| ApiError::read_failed(store::Error::InvalidName))?;
     Ok(name.into_owned())
@@ -63,6 +54,6 @@ pub async fn read_json<T: DeserializeOwned>(request: &mut ApiRequest<'_>, form: 
     serde_json::from_slice(&decode_body(&text.bytes)).map_err(|error| {
         let line = error.line();
         let column = error.column();
-        ApiError::bad_request(format!("not applied: invalid body at line {line}, column {column}; send {form}"))
+        ApiError::bad_request(format!("invalid body at line {line}, column {column}; send {form}")).not_applied()
     })
 }

@@ -27,7 +27,7 @@ const BATCHES_MAX: u64 = LIMIT_MAX + 1;
 
 const PREVIEW_BYTES: usize = 256;
 
-pub async fn get(mut request: ApiRequest<'_>) -> HandlerResult {
+pub async fn get(request: &mut ApiRequest<'_>) -> HandlerResult {
     let options = BrowseParameters::parse(&mut request.parameters)?;
     let kv = request.kv;
     let scanned = scan(kv, &options).await?;
@@ -45,7 +45,7 @@ pub async fn get(mut request: ApiRequest<'_>) -> HandlerResult {
         preview: *preview,
     });
 
-    let count = |keys: KeyRange<'_>| kv.count_stale(&keys).map(|count| count.value.keys).map_err(ApiError::read);
+    let count = |keys: KeyRange<'_>| kv.count_stale(&keys).map(|count| count.value.keys);
     let mut prefixes = Vec::new();
     for group in &scanned.groups {
         prefixes.push(Group { key: fields::borrow(group), count: count(KeyRange::Prefix(group[..].into()))? });
@@ -109,7 +109,6 @@ impl BrowseParameters {
         };
         let wants_preview = parameters.flag("preview")?;
         let consistency = parameters.consistency()?;
-        parameters.reject_unused()?;
         Ok(BrowseParameters {
             prefix,
             start,
@@ -171,7 +170,7 @@ async fn scan(kv: Session<'_>, options: &BrowseParameters) -> Result<Scanned, Ap
     let mut batches = 0;
     loop {
         let query = Query { limit: BATCH_KEYS, keys_only: true, count: false, ..Query::new(options.keys_from(&start)) };
-        let batch = kv.list(query, consistency).await.map_err(ApiError::read)?;
+        let batch = kv.list(query, consistency).await?;
         let header = batch.header;
         // One read barrier covers the later range reads, too.
         consistency = Consistency::Stale;
@@ -229,10 +228,10 @@ fn lowercase(bytes: &[u8]) -> String {
 
 /// Reads the start of a key's value and its remaining TTL. Returns `None` if it was just deleted.
 async fn preview(kv: Session<'_>, KeyEntry { key, .. }: KeyEntry) -> Result<Option<(KeyEntry, Preview)>, ApiError> {
-    let found = kv.get(&key, None, Consistency::Stale).await.map_err(ApiError::read)?.value;
+    let found = kv.get(&key, None, Consistency::Stale).await?.value;
     let Some(mut found) = found else { return Ok(None) };
     let query = Query { keys_only: true, ..Query::new(KeyRange::One(key.to_vec().into())) };
-    let expiry = kv.list(query, Consistency::Stale).await.map_err(ApiError::read)?.value.page.expiry;
+    let expiry = kv.list(query, Consistency::Stale).await?.value.page.expiry;
     let now = kv.time().clock;
     let left_ms = expiry.map(|expiry| expiry.left_millis(now));
     let size_bytes = found.value.len();

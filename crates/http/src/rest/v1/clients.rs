@@ -1,6 +1,5 @@
 //! `/v1/clients`: the load that each client puts on this member.
 
-use raftkv_front_end::http::error::ApiError;
 use raftkv_json_types::{ClientList, ClientLoad};
 use raftkv_store::Requirement;
 
@@ -9,9 +8,8 @@ use super::{ApiRequest, HandlerResult, Success};
 /// A response lists only this many clients, the busiest ones.
 const CLIENTS_MAX: usize = 256;
 
-pub async fn get(request: ApiRequest<'_>) -> HandlerResult {
-    request.reject_unused()?;
-    request.kv.authorize(Requirement::RootTo("list the clients")).await.map_err(ApiError::read)?;
+pub async fn get(request: &ApiRequest<'_>) -> HandlerResult {
+    request.kv.authorize(Requirement::RootTo("list the clients")).await?;
 
     let (activities, covered) = request.api.limits.net.budget.clients();
     // Just after the start, a single request would otherwise look like a high rate.

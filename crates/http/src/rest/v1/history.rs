@@ -1,12 +1,12 @@
 //! `GET /v1/history`: the changes of a range with their time and user, from the newest to the
-//! oldest. Also resolves the moments that other reads accept.
+//! oldest. Also compacts the history, and resolves the moments that other reads accept.
 //!
 //! A *moment* is a revision, an RFC 3339 time, or a duration ago such as `10m`.
 
 use raftkv_front_end::http::error::{ApiError, quoted};
 use raftkv_json_types::{Borrowed, Change, HistoryPage, KeyVersion, OldestMoment};
 use raftkv_store::moment::{self, Moment, Time};
-use raftkv_store::{Error, HistoryCursor, HistoryQuery, KeyRange, KeyValue, OPS_MAX, PastChange, Revisioned};
+use raftkv_store::{Error, Failed, HistoryCursor, HistoryQuery, KeyRange, KeyValue, OPS_MAX, PastChange, Revisioned};
 
 use super::fields::borrow;
 use super::{ApiRequest, HandlerResult, Success, cursor};
@@ -14,7 +14,7 @@ use super::{ApiRequest, HandlerResult, Success, cursor};
 const LIMIT_DEFAULT: u64 = 100;
 const LIMIT_MAX: u64 = 10_000;
 
-pub async fn get(mut request: ApiRequest<'_>) -> HandlerResult {
+pub async fn get(request: &mut ApiRequest<'_>) -> HandlerResult {
     let keys = request.parameters.range()?.unwrap_or(KeyRange::ALL);
     let limit = request.parameters.number("limit")?.unwrap_or(LIMIT_DEFAULT);
     if !(1..=LIMIT_MAX).contains(&limit) {
@@ -38,29 +38,34 @@ pub async fn get(mut request: ApiRequest<'_>) -> HandlerResult {
             (since.unwrap_or(0), HistoryCursor { revision: at.unwrap_or(i64::MAX as u64), skip: usize::MAX })
         }
     };
-    request.reject_unused()?;
 
     let query = HistoryQuery { keys, after, before, limit: limit as usize };
-    let Revisioned { header, value: (page, oldest) } =
-        request.kv.history(query, consistency).await.map_err(ApiError::read)?;
+    let Revisioned { header, value: (page, oldest) } = request.kv.history(query, consistency).await?;
     // A compaction between two pages must not look like the end. With `after == 0`, the client has
     // asked only for as much as the history still has.
     let is_start_compacted = after != 0 && after < oldest.revision && !request.api.service.has_changes_after(after);
     let is_end_compacted = before.revision < oldest.revision;
     if is_start_compacted || is_end_compacted {
-        return Err(ApiError::read_failed(Error::BeforeHistory(oldest)).header(header));
+        return Err(ApiError::from(Error::BeforeHistory(oldest)).header(header));
     }
 
     let response = HistoryPage {
         revision: header.revision,
         oldest: OldestMoment { revision: oldest.revision, time: Time(oldest.unix_millis).into() },
-        room_bytes: request.api.service.history_room_bytes(after).map_err(ApiError::read_failed)?,
+        room_bytes: request.api.service.history_room_bytes(after)?,
         value_bytes_max: request.api.service.value_bytes_max(),
         txn_ops_max: OPS_MAX,
         changes: page.changes.iter().map(describe).collect(),
         cursor: page.next.map(|HistoryCursor { revision, skip }| cursor::encode([after, revision, skip as u64], &[])),
     };
     Success::large_json(header, &response, request.client)
+}
+
+/// `POST /v1/compact`: discards the history before a revision.
+pub async fn compact(request: &mut ApiRequest<'_>) -> HandlerResult {
+    let revision = request.parameters.number("revision")?;
+    let revision = revision.ok_or_else(|| ApiError::bad_request("revision= is missing"))?;
+    Ok(Success::done(request.kv.compact(revision, request.headers.idempotency_key()).await?.header))
 }
 
 /// Returns the revision after which the changes begin, and the position at which they end.
@@ -107,7 +112,7 @@ impl ApiRequest<'_> {
         // Boxed, so that this rare case does not enlarge every request's future.
         let resolve = Box::pin(async {
             let moment = self.parse_moment(name, &text).await?;
-            self.kv.revision_at(keys, moment).await.map_err(ApiError::read)
+            Ok::<_, ApiError>(self.kv.revision_at(keys, moment).await?)
         });
         Ok(Some(resolve.await?.value))
     }
@@ -119,22 +124,20 @@ impl ApiRequest<'_> {
         match self.kv.revision_at(keys, moment).await {
             Ok(found) => Ok(Some(found.value)),
             // The moment is older than the store, whose history still has every change.
-            Err(raftkv_store::Failed { error: Error::BeforeHistory(oldest), .. }) if oldest.revision == 1 => {
-                Ok(Some(1))
-            }
+            Err(Failed { error: Error::BeforeHistory(oldest), .. }) if oldest.revision == 1 => Ok(Some(1)),
             // The revision is no longer readable, but the changes after it may be.
-            Err(raftkv_store::Failed { error: Error::BeforeHistory(oldest), .. })
+            Err(Failed { error: Error::BeforeHistory(oldest), .. })
                 if moment == Moment::Revision(oldest.revision - 1) =>
             {
                 Ok(Some(oldest.revision - 1))
             }
-            Err(error) => Err(ApiError::read(error)),
+            Err(error) => Err(error.into()),
         }
     }
 
     async fn parse_moment(&mut self, name: &str, text: &[u8]) -> Result<Moment, ApiError> {
         // A duration counts from the cluster's time, which a member knows after a read barrier.
-        self.api.service.caught_up().await.map_err(ApiError::read_failed)?;
+        self.api.service.caught_up().await?;
         if str::from_utf8(text).is_ok_and(moment::is_now) {
             return Ok(Moment::Revision(self.api.service.position().revision));
         }

@@ -1,66 +1,37 @@
 //! `/v1/kv/{key}`: one key, as raw bytes.
 
-use hyper::{Method, StatusCode};
+use hyper::StatusCode;
 use raftkv_front_end::http::body;
 use raftkv_front_end::http::error::ApiError;
+use raftkv_front_end::http::response::BYTES;
 use raftkv_json_types::DeleteResult;
 use raftkv_store::{Block, Consistency, Header, KeyRange, LeaseOption, Op, OpResult, Revisioned, Session};
 
-use super::{ApiRequest, HandlerResult, ResponseContent, Success, list};
+use super::{ApiRequest, HandlerResult, ResponseContent, Success};
 use crate::rest::headers::Preconditions;
-use crate::rest::target;
 
-const ALLOW: &str = "GET, HEAD, PUT, POST, DELETE";
-
-/// Responds to a request for the collection, `/v1/kv`.
-pub async fn all(request: ApiRequest<'_>) -> HandlerResult {
-    match *request.method {
-        Method::GET | Method::HEAD => list::get(request).await,
-        Method::DELETE => delete_range(request).await,
-        _ => Err(ApiError::method("GET, HEAD, DELETE")),
-    }
-}
-
-pub async fn respond(request: ApiRequest<'_>, path: &str) -> HandlerResult {
-    if path.is_empty() {
-        return Err(ApiError::bad_request("the key is empty; to select several keys, use /v1/kv?prefix=PREFIX"));
-    }
-    let key = target::decode_key(path)?;
-    match *request.method {
-        Method::GET | Method::HEAD => get(request, &key).await,
-        Method::PUT => put(request, &key).await,
-        Method::DELETE => delete(request, &key).await,
-        Method::POST => add(request, &key).await,
-        _ => Err(ApiError::method(ALLOW)),
-    }
-}
-
-async fn get(mut request: ApiRequest<'_>, key: &[u8]) -> HandlerResult {
+pub async fn get(request: &mut ApiRequest<'_>) -> HandlerResult {
+    let key = &*request.key()?;
     let consistency = request.parameters.consistency()?;
     let revision = request.revision(&KeyRange::One(key.into())).await?;
-    request.reject_unused()?;
-    let Revisioned { header, value } = request.kv.get(key, revision, consistency).await.map_err(ApiError::read)?;
+    let Revisioned { header, value } = request.kv.get(key, revision, consistency).await?;
     let found = value.ok_or_else(|| missing(header))?;
-    let etag = found.revisions.modify;
-    let (status, content) = if request.headers.has_etag(etag) {
-        (StatusCode::NOT_MODIFIED, ResponseContent::None)
-    } else if request.method == Method::HEAD {
-        (StatusCode::OK, ResponseContent::Length(found.value.len()))
-    } else {
-        (StatusCode::OK, ResponseContent::Value(found.value))
-    };
-    Ok(Success { etag: Some(etag), ..Success::new(status, header, content) })
+    Ok(Success::value(header, found, BYTES, request.method, request.headers))
 }
 
-async fn put(mut request: ApiRequest<'_>, key: &[u8]) -> HandlerResult {
+pub async fn put(request: &mut ApiRequest<'_>) -> HandlerResult {
+    let key = &*request.key()?;
     let ttl_millis = request.parameters.millis("ttl")?;
     let lease = request.parameters.number("lease")?;
     let preconditions = request.headers.preconditions(key)?;
-    request.reject_unused()?;
     let lease_option = lease_option(ttl_millis, lease)?;
     let value = body::value(request.client, request.body).await?;
-    let header = write(request.kv, key, &value.bytes, lease_option, preconditions).await?;
-    Ok(Success { etag: Some(header.revision), ..Success::done(header) })
+    write(request.kv, key, &value.bytes, lease_option, preconditions).await
+}
+
+/// Returns the error for `/v1/kv/`.
+pub fn empty(_: &ApiRequest<'_>) -> ApiError {
+    ApiError::bad_request("the key is empty; to select several keys, use /v1/kv?prefix=PREFIX")
 }
 
 /// Combines the mutually exclusive `ttl` and `lease` options of a put.
@@ -81,14 +52,14 @@ pub async fn write(
     value: &[u8],
     lease: LeaseOption,
     preconditions: Preconditions<'_>,
-) -> Result<Header, ApiError> {
+) -> HandlerResult {
     let put = Op::Put { key: key.into(), value: Some(value.into()), lease, prev: false };
-    transact(kv, key, preconditions, put).await.map(|done| done.header)
+    Ok(Success::written(transact(kv, key, preconditions, put).await?.header))
 }
 
-async fn delete(mut request: ApiRequest<'_>, key: &[u8]) -> HandlerResult {
+pub async fn delete(request: &ApiRequest<'_>) -> HandlerResult {
+    let key = &*request.key()?;
     let preconditions = request.headers.preconditions(key)?;
-    request.reject_unused()?;
     let delete = Op::Delete { keys: KeyRange::One(key.into()), prev: false };
     let Revisioned { header, value } = transact(request.kv, key, preconditions, delete).await?;
     if let OpResult::Deleted { count: 0, .. } = value {
@@ -101,25 +72,25 @@ fn missing(header: Header) -> ApiError {
     ApiError::new(StatusCode::NOT_FOUND, "the key does not exist").header(header)
 }
 
-async fn add(mut request: ApiRequest<'_>, key: &[u8]) -> HandlerResult {
+pub async fn add(request: &mut ApiRequest<'_>) -> HandlerResult {
+    let key = &*request.key()?;
     let by = request.parameters.signed("add")?;
     let preconditions = request.headers.preconditions(key)?;
-    request.reject_unused()?;
     let by = by.ok_or_else(|| {
         ApiError::bad_request("to write a key, use PUT (curl -XPUT); POST adds to a number, and needs ?add=1")
     })?;
     let Revisioned { header, value } =
         transact(request.kv, key, preconditions, Op::Add { key: key.into(), by }).await?;
     let OpResult::Added { number } = value else { unreachable!("the operation adds") };
-    let content = ResponseContent::Value(number.to_string().into());
+    let content = ResponseContent::Whole(BYTES, number.to_string().into());
     Ok(Success { etag: Some(header.revision), ..Success::new(StatusCode::OK, header, content) })
 }
 
-const IRREVERSIBLE: &str = "not applied: this deletion might not be reversible, because the deleted data exceeds half \
+const IRREVERSIBLE: &str = "this deletion might not be reversible, because the deleted data exceeds half \
                             of the history limit (--history-bytes), and the cluster has no working scheduled backups";
 
 /// `DELETE /v1/kv?prefix=`
-async fn delete_range(mut request: ApiRequest<'_>) -> HandlerResult {
+pub async fn delete_range(request: &mut ApiRequest<'_>) -> HandlerResult {
     let range = request.parameters.range()?;
     // Unlike other flags, `all=` with an empty value is an error, because the value may come from
     // an unset shell variable.
@@ -129,11 +100,10 @@ async fn delete_range(mut request: ApiRequest<'_>) -> HandlerResult {
         Some(_) => return Err(ApiError::bad_request("all= must be true or false")),
     };
     let preconditions =
-        Preconditions { idempotency_key: request.headers.idempotency_key()?, ..Preconditions::default() };
+        Preconditions { idempotency_key: request.headers.idempotency_key(), ..Preconditions::default() };
     let must_be_reversible = request.parameters.flag("if_reversible")?;
-    request.reject_unused()?;
     let keys = keys_to_delete(range, all)?;
-    let reversible_from = if must_be_reversible { Some(undo_source(&request, &keys).await?.to_owned()) } else { None };
+    let reversible_from = if must_be_reversible { Some(undo_source(request, &keys).await?.to_owned()) } else { None };
     let delete = Op::Delete { keys, prev: false };
     // `transact` needs a key only to report a failed condition, and this request has none.
     let Revisioned { header, value } = transact(request.kv, b"", preconditions, delete).await?;
@@ -143,13 +113,13 @@ async fn delete_range(mut request: ApiRequest<'_>) -> HandlerResult {
 
 /// Returns where an undo would find these keys after their deletion. Fails if it would not.
 async fn undo_source(request: &ApiRequest<'_>, keys: &KeyRange<'static>) -> Result<&'static str, ApiError> {
-    let holds = request.kv.history_holds_deletion(keys.clone()).await.map_err(ApiError::write)?;
+    let holds = request.kv.history_holds_deletion(keys.clone()).await?;
     if holds.value {
         Ok("history")
     } else if (request.client.options.has_backups)() {
         Ok("backups")
     } else {
-        Err(ApiError::new(StatusCode::PRECONDITION_FAILED, IRREVERSIBLE).header(holds.header))
+        Err(ApiError::new(StatusCode::PRECONDITION_FAILED, IRREVERSIBLE).not_applied().header(holds.header))
     }
 }
 
@@ -159,9 +129,10 @@ pub fn keys_to_delete(range: Option<KeyRange<'static>>, all: bool) -> Result<Key
     match (range, all) {
         (None, true) => Ok(KeyRange::ALL),
         (Some(range), false) if !range.start().is_empty() => Ok(range),
-        _ => Err(ApiError::bad_request(
-            "not applied: specify a non-empty key, prefix or start; all=true deletes every key",
-        )),
+        _ => {
+            Err(ApiError::bad_request("specify a non-empty key, prefix or start; all=true deletes every key")
+                .not_applied())
+        }
     }
 }
 
@@ -174,8 +145,7 @@ async fn transact(
     op: Op<'_>,
 ) -> Result<Revisioned<OpResult>, ApiError> {
     let txn = vec![Block { when: preconditions.compares, then: vec![op], or_else: Vec::new() }];
-    let Revisioned { header, value: mut result } =
-        kv.transact(txn, preconditions.idempotency_key.as_deref()).await.map_err(ApiError::write)?;
+    let Revisioned { header, value: mut result } = kv.transact(txn, preconditions.idempotency_key).await?;
     // `or_else` is empty, so there is a result only if the preconditions held.
     if let Some(value) = result.results.pop() {
         return Ok(Revisioned { header, value });
@@ -186,7 +156,7 @@ async fn transact(
     let read = match kv.get(key, Some(header.revision), Consistency::Stale).await {
         Ok(read) => read,
         // That revision may have been compacted.
-        Err(_) => kv.get(key, None, Consistency::Stale).await.map_err(ApiError::read)?,
+        Err(_) => kv.get(key, None, Consistency::Stale).await.map_err(|failed| ApiError::read_failed(failed.error))?,
     };
     let revision = read.value.map(|found| found.revisions.modify);
     Err(ApiError::condition(revision).header(header))

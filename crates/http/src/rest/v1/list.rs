@@ -15,7 +15,7 @@ const LIMIT_DEFAULT: u64 = 1000;
 
 pub(super) const LINES: HeaderValue = HeaderValue::from_static("application/x-ndjson; charset=utf-8");
 
-pub async fn get(mut request: ApiRequest<'_>) -> HandlerResult {
+pub async fn get(request: &mut ApiRequest<'_>) -> HandlerResult {
     let parameters = &mut request.parameters;
     let keys = parameters.range()?.unwrap_or(KeyRange::ALL);
     let limit = parameters.number("limit")?;
@@ -33,12 +33,10 @@ pub async fn get(mut request: ApiRequest<'_>) -> HandlerResult {
         parameters.ignore("at");
     }
     let revision = request.revision(&keys).await?;
-    request.parameters.reject_unused()?;
 
     let query = |limit| Query { revision, limit, order, keys_only, count: true, ..Query::new(keys.clone()) };
     if count_only {
-        let Revisioned { header, value: list } =
-            request.kv.list(query(0), consistency).await.map_err(ApiError::read)?;
+        let Revisioned { header, value: list } = request.kv.list(query(0), consistency).await?;
         let count = list.page.count.expect("the query counts");
         let page: Page = Page { revision: list.revision, count, kvs: Vec::new(), cursor: None };
         return Ok(Success::json(header, &page));
@@ -51,7 +49,7 @@ pub async fn get(mut request: ApiRequest<'_>) -> HandlerResult {
             ));
         }
         let query = Query { count: false, ..query(limit.unwrap_or(u64::MAX)) };
-        let parts = request.kv.parts(query, consistency).await.map_err(ApiError::read)?;
+        let parts = request.kv.parts(query, consistency).await?;
         return Ok(Success::stream(parts.header, LINES, ResponseBody::stream(lines(parts.value, keys_only))));
     }
 
@@ -66,20 +64,20 @@ pub async fn get(mut request: ApiRequest<'_>) -> HandlerResult {
                 "the cursor belongs to another revision; omit revision= when you pass a cursor",
             ));
         }
-        request.kv.check_cluster_id(cluster_id).await.map_err(ApiError::read)?;
+        request.kv.check_cluster_id(cluster_id).await?;
         let rest = if order.descending { keys.before(&last_key) } else { keys.after(&last_key) };
         query = Query { keys: rest, revision: Some(first_revision), count: false, ..query };
         count_from_cursor = Some(count);
     }
 
-    let Revisioned { header, value: list } = request.kv.list(query, consistency).await.map_err(ApiError::read)?;
+    let Revisioned { header, value: list } = request.kv.list(query, consistency).await?;
     let List { revision, page } = list;
     let count = count_from_cursor.or(page.count).expect("the first page has the count");
     let mut response = Page { revision, count, kvs: fields::entries(&page.entries, !keys_only), cursor: None };
     if page.more
         && let Some(last) = page.entries.last()
     {
-        let cluster_id = request.api.service.cluster_id().await.map_err(ApiError::read_failed)?;
+        let cluster_id = request.api.service.cluster_id().await?;
         response.cursor = Some(cursor::encode([cluster_id.get(), revision, count], &last.key));
     }
     Success::large_json(header, &response, request.client)

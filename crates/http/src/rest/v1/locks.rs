@@ -2,42 +2,30 @@
 
 use std::time::Duration;
 
-use hyper::{Method, StatusCode};
+use hyper::StatusCode;
 use raftkv_front_end::http::error::ApiError;
 use raftkv_json_types::{Borrowed, Lock};
 use raftkv_store::{LockKey, Revisioned};
 
 use super::fields::borrow;
 use super::{ApiRequest, HandlerResult, Success};
-use crate::rest::target;
 
-pub async fn respond(mut request: ApiRequest<'_>, path: &str) -> HandlerResult {
-    request.reject_body(None).await?;
-    let name = target::decode_key(path)?;
-    // Only a release uses the key. The lease makes an acquisition safe to repeat, and a stored
-    // response could tell a client that it holds a lock that it has lost since.
-    let idempotency_key = request.headers.idempotency_key()?;
-    match *request.method {
-        Method::GET => holder(request, &name).await,
-        Method::POST => acquire(request, &name).await,
-        Method::DELETE => release(request, &name, idempotency_key.as_deref()).await,
-        _ => Err(ApiError::method("GET, POST, DELETE")),
-    }
-}
-
-async fn holder(request: ApiRequest<'_>, name: &[u8]) -> HandlerResult {
-    request.reject_unused()?;
-    let Revisioned { header, value } = request.kv.holder(name).await.map_err(ApiError::read)?;
+pub async fn holder(request: &ApiRequest<'_>) -> HandlerResult {
+    let name = &request.key()?;
+    let Revisioned { header, value } = request.kv.holder(name).await?;
     let holder = value.ok_or_else(|| ApiError::new(StatusCode::NOT_FOUND, "the lock is free").header(header))?;
     let revisions = holder.found.revisions;
     let held = LockKey { key: holder.key, create_revision: revisions.create, lease: revisions.lease };
     Success::large_json(header, &describe(&held, &holder.found.value), request.client)
 }
 
-async fn acquire(mut request: ApiRequest<'_>, name: &[u8]) -> HandlerResult {
+/// Ignores the idempotency key. The lease makes an acquisition safe to repeat, and a stored response
+/// could tell a client that it holds a lock that it has lost since.
+pub async fn acquire(request: &mut ApiRequest<'_>) -> HandlerResult {
+    let name = &request.key()?;
     let wait = Duration::from_millis(request.parameters.millis("wait")?.unwrap_or(0));
     let description = request.parameters.bytes("value").unwrap_or_default().into_owned();
-    let lease = lease(&mut request)?;
+    let lease = lease(request)?;
 
     // The wait ends if this member is cut off, because it would not see the release. The outcome is
     // then unknown: the lease may already be in the queue.
@@ -49,8 +37,8 @@ async fn acquire(mut request: ApiRequest<'_>, name: &[u8]) -> HandlerResult {
         }
     };
     let acquired = request.client.wait(acquire).await.flatten();
-    let acquired = acquired.ok_or_else(|| ApiError::write_failed(raftkv_store::Error::Unknown))?;
-    let Revisioned { header, value } = acquired.map_err(ApiError::write)?;
+    let acquired = acquired.ok_or(raftkv_store::Error::Unknown)?;
+    let Revisioned { header, value } = acquired?;
 
     if let Some(held) = value {
         return Ok(Success::json(header, &describe(&held, &description)));
@@ -71,18 +59,17 @@ async fn acquire(mut request: ApiRequest<'_>, name: &[u8]) -> HandlerResult {
     Err(ApiError::new(StatusCode::CONFLICT, cause + advice).with_code("locked").header(header))
 }
 
-async fn release(mut request: ApiRequest<'_>, name: &[u8], idempotency_key: Option<&[u8]>) -> HandlerResult {
-    let lease = lease(&mut request)?;
-    Ok(Success::done(request.kv.leave_queue(name, lease, idempotency_key).await.map_err(ApiError::write)?.header))
+pub async fn release(request: &mut ApiRequest<'_>) -> HandlerResult {
+    let name = &request.key()?;
+    let lease = lease(request)?;
+    Ok(Success::done(request.kv.leave_queue(name, lease, request.headers.idempotency_key()).await?.header))
 }
 
-/// Consumes `lease=`, and rejects all other parameters.
+/// Consumes `lease=`, which is required.
 fn lease(request: &mut ApiRequest<'_>) -> Result<u64, ApiError> {
-    let lease = request.parameters.number("lease")?;
-    request.reject_unused()?;
-    match lease {
+    match request.parameters.number("lease")? {
         None | Some(0) => {
-            Err(ApiError::bad_request("not applied: lease= is missing; get one with POST /v1/leases?ttl=15s"))
+            Err(ApiError::bad_request("lease= is missing; get one with POST /v1/leases?ttl=15s").not_applied())
         }
         Some(lease) => Ok(lease),
     }

@@ -1,6 +1,8 @@
 //! `/v1/members`: the members of the cluster, their names and their URLs.
+//!
+//! A membership change is idempotent, so its handler ignores the idempotency key.
 
-use hyper::{Method, StatusCode};
+use hyper::StatusCode;
 use raftkv_front_end::http::body;
 use raftkv_front_end::http::client::ConnectedClient;
 use raftkv_front_end::http::error::ApiError;
@@ -17,111 +19,86 @@ use super::{ApiRequest, HandlerResult, Success};
 /// Maximum size of one member's URLs. A host name has up to 253 bytes.
 const URLS_BYTES_MAX: usize = URLS_MAX * 512;
 
-/// Responds to a request for the collection, `/v1/members`.
-pub async fn all(request: ApiRequest<'_>) -> HandlerResult {
-    match *request.method {
-        Method::GET | Method::HEAD => list(request).await,
-        Method::POST => add(request).await,
-        _ => Err(ApiError::method("GET, HEAD, POST")),
-    }
-}
-
-async fn list(mut request: ApiRequest<'_>) -> HandlerResult {
-    let Revisioned { header, value: members } = members(&mut request).await?;
+pub async fn list(request: &mut ApiRequest<'_>) -> HandlerResult {
+    let Revisioned { header, value: members } = members(request).await?;
     let members = members.iter().map(|member| describe(member, request.client.is_tls)).collect();
     Ok(Success::json(header, &MemberList { members }))
 }
 
 /// Reports each member's role and log position.
-pub async fn positions(request: ApiRequest<'_>) -> HandlerResult {
-    request.reject_unused()?;
-    let Revisioned { header, value } = request.kv.positions().await.map_err(ApiError::read)?;
+pub async fn positions(request: &ApiRequest<'_>) -> HandlerResult {
+    let Revisioned { header, value } = request.kv.positions().await?;
     Ok(Success::json(header, &PositionList { positions: value }))
 }
 
 /// Reports the health of the cluster. A problem is part of the body, not an HTTP error.
-pub async fn verdict(request: ApiRequest<'_>) -> HandlerResult {
-    request.reject_unused()?;
-    let Revisioned { header, value: (verdict, reports) } = request.kv.verdict().await.map_err(ApiError::read)?;
+pub async fn verdict(request: &ApiRequest<'_>) -> HandlerResult {
+    let Revisioned { header, value: (verdict, reports) } = request.kv.verdict().await?;
     let slow_parts = monitor::describe_slow_parts(request.api, reports);
     Ok(Success::json(header, &json::Verdict { slow_parts, ..verdict }))
 }
 
 /// Responds once all members have checked their memory and files. Corruption is reported in the
 /// body, not as an HTTP error.
-pub async fn verify(request: ApiRequest<'_>) -> HandlerResult {
-    request.reject_unused()?;
-    let Revisioned { header, value } = request.kv.verify().await.map_err(ApiError::write)?;
+pub async fn verify(request: &ApiRequest<'_>) -> HandlerResult {
+    let Revisioned { header, value } = request.kv.verify().await?;
     Ok(Success::json(header, &value))
 }
 
 /// Responds once this member has erased deleted data from its files. What remains is in the body.
-pub async fn erase(request: ApiRequest<'_>) -> HandlerResult {
-    request.reject_unused()?;
-    let Revisioned { header, value } = request.kv.erase().await.map_err(ApiError::write)?;
+pub async fn erase(request: &ApiRequest<'_>) -> HandlerResult {
+    let Revisioned { header, value } = request.kv.erase().await?;
     Ok(Success::json(header, &value))
 }
 
 /// Describes the cluster to a member that was started with `--join` and this client URL.
-pub async fn discover(request: ApiRequest<'_>) -> HandlerResult {
-    request.reject_unused()?;
-    let Revisioned { header, value } = request.kv.discovery_report().await.map_err(ApiError::read)?;
+pub async fn discover(request: &ApiRequest<'_>) -> HandlerResult {
+    let Revisioned { header, value } = request.kv.discovery_report().await?;
     Ok(Success::json(header, &value))
 }
 
 /// Adds a member whose ID the cluster chooses.
-async fn add(mut request: ApiRequest<'_>) -> HandlerResult {
+pub async fn add(request: &mut ApiRequest<'_>) -> HandlerResult {
     let stays_learner = request.parameters.flag("learner")?;
-    // The key is ignored. Consuming it keeps `reject_unused` from rejecting the request.
-    request.headers.idempotency_key()?;
-    request.reject_unused()?;
     let urls = read_urls(request.client, request.body).await?;
     let join_request = JoinRequest { urls, stays_learner, ..JoinRequest::default() };
-    let membership = request.kv.membership().await.map_err(ApiError::write)?;
-    let Revisioned { header, value: id } =
-        membership.reconfigure(ClusterChange::Join(join_request)).await.map_err(ApiError::change)?;
+    let membership = request.kv.membership().await?;
+    let Revisioned { header, value: id } = membership.reconfigure(ClusterChange::Join(join_request)).await?;
     Ok(Success { status: StatusCode::CREATED, ..Success::json(header, &AddedMember { id }) })
 }
 
-/// Responds to a request for `ID`, `ID/promote` or `ID/lead`.
-pub async fn respond(mut request: ApiRequest<'_>, path: &str) -> HandlerResult {
-    let (id, action) = match path.split_once('/') {
-        Some((id, action)) => (id, Some(action)),
-        None => (path, None),
-    };
-    let id = member_id(id.as_bytes(), "a member ID must be a positive integer")?;
-    // Membership changes are idempotent, so the idempotency key is not needed.
-    request.headers.idempotency_key()?;
-    let change = match (action, request.method) {
-        (None, &Method::GET | &Method::HEAD) => return get(request, id).await,
-        (None, &Method::PUT) => return put(request, id).await,
-        (None, &Method::DELETE) => ClusterChange::Remove(id),
-        (None, _) => return Err(ApiError::method("GET, HEAD, PUT, DELETE")),
-        (Some("promote"), &Method::POST) => ClusterChange::Promote(id),
-        (Some("lead"), &Method::POST) => ClusterChange::Lead(id),
-        (Some("promote" | "lead"), _) => return Err(ApiError::method("POST")),
-        (Some(_), _) => return Err(ApiError::no_path()),
-    };
-    request.reject_unused()?;
-    let membership = request.kv.membership().await.map_err(ApiError::write)?;
-    let changed = membership.reconfigure(change).await.map_err(ApiError::change)?;
-    Ok(Success::done(changed.header))
+pub async fn remove(request: &ApiRequest<'_>) -> HandlerResult {
+    change(request, ClusterChange::Remove(id_in_path(request)?)).await
 }
 
-async fn get(mut request: ApiRequest<'_>, id: MemberId) -> HandlerResult {
-    let Revisioned { header, value: members } = members(&mut request).await?;
+pub async fn promote(request: &ApiRequest<'_>) -> HandlerResult {
+    change(request, ClusterChange::Promote(id_in_path(request)?)).await
+}
+
+pub async fn lead(request: &ApiRequest<'_>) -> HandlerResult {
+    change(request, ClusterChange::Lead(id_in_path(request)?)).await
+}
+
+async fn change(request: &ApiRequest<'_>, change: ClusterChange) -> HandlerResult {
+    let membership = request.kv.membership().await?;
+    Ok(Success::done(membership.reconfigure(change).await?.header))
+}
+
+pub async fn get(request: &mut ApiRequest<'_>) -> HandlerResult {
+    let id = id_in_path(request)?;
+    let Revisioned { header, value: members } = members(request).await?;
     let Some(member) = members.iter().find(|member| member.status.id == id) else {
-        return Err(ApiError::new(StatusCode::NOT_FOUND, format!("there is no member {id}")));
+        return Err(ApiError::new(StatusCode::NOT_FOUND, format!("there is no member {id}")).header(header));
     };
     Ok(Success::json(header, &describe(member, request.client.is_tls)))
 }
 
 /// Adds a member or changes its URLs. With `If-Match: *`, the member must exist.
-async fn put(mut request: ApiRequest<'_>, id: MemberId) -> HandlerResult {
-    let must_exist = request.headers.must_exist();
-    request.reject_unused()?;
+pub async fn put(request: &mut ApiRequest<'_>) -> HandlerResult {
+    let id = id_in_path(request)?;
+    let must_exist = request.headers.must_exist()?;
     let member = Member { id, urls: read_urls(request.client, request.body).await? };
-    let membership = request.kv.membership().await.map_err(ApiError::write)?;
+    let membership = request.kv.membership().await?;
     let changed = if must_exist {
         membership.update_member(member).await
     } else {
@@ -132,14 +109,13 @@ async fn put(mut request: ApiRequest<'_>, id: MemberId) -> HandlerResult {
         Err(failed) if must_exist && matches!(failed.error, ChangeFailure::Conflict(Conflict::NoMember(_))) => {
             Err(ApiError::new(StatusCode::PRECONDITION_FAILED, format!("there is no member {id}")))
         }
-        Err(failure) => Err(ApiError::change(failure)),
+        Err(failure) => Err(failure.into()),
     }
 }
 
 async fn members(request: &mut ApiRequest<'_>) -> Result<Revisioned<Vec<ListedMember>>, ApiError> {
     let consistency = request.parameters.consistency()?;
-    request.reject_unused()?;
-    request.kv.members(consistency).await.map_err(ApiError::read)
+    Ok(request.kv.members(consistency).await?)
 }
 
 fn describe(ListedMember { status, peer_urls, leads, lag }: &ListedMember, uses_tls: bool) -> json::Member {
@@ -163,17 +139,21 @@ fn describe(ListedMember { status, peer_urls, leads, lag }: &ListedMember, uses_
     }
 }
 
+fn id_in_path(request: &ApiRequest<'_>) -> Result<MemberId, ApiError> {
+    member_id(request.argument("id").as_bytes(), || ApiError::bad_request("a member ID must be a positive integer"))
+}
+
 /// Parses a member ID. Only the canonical form is accepted, because a client that sends `/03`
 /// probably means a key.
-pub fn member_id(id: &[u8], usage: &'static str) -> Result<MemberId, ApiError> {
+pub fn member_id(id: &[u8], usage: impl Fn() -> ApiError) -> Result<MemberId, ApiError> {
     let number = std::str::from_utf8(id).ok().and_then(|id| id.parse::<u64>().ok());
-    let Some(number) = number else { return Err(ApiError::bad_request(usage)) };
+    let Some(number) = number else { return Err(usage()) };
     let is_canonical = number.to_string().as_bytes() == id;
     if !is_canonical {
-        return Err(ApiError::bad_request(usage));
+        return Err(usage());
     }
     if number == 0 {
-        return Err(ApiError::bad_request("not applied: ID 0 is reserved; IDs start at 1"));
+        return Err(ApiError::bad_request("ID 0 is reserved; IDs start at 1").not_applied());
     }
     Ok(MemberId(number))
 }
@@ -190,15 +170,15 @@ pub async fn read_urls(client: &ConnectedClient, body: &mut RequestBody) -> Resu
 /// every later start.
 pub fn addresses(body: &[u8]) -> Result<Vec<PeerUrl>, ApiError> {
     let text = std::str::from_utf8(body)
-        .map_err(|_| ApiError::bad_request("not applied: invalid URL: the body is not UTF-8"))?;
+        .map_err(|_| ApiError::bad_request("invalid URL: the body is not UTF-8").not_applied())?;
     let mut urls: Vec<PeerUrl> = Vec::new();
     for url in text.split('+') {
-        let url = PeerUrl::parse(url).map_err(|error| ApiError::bad_request(format!("not applied: {error}")))?;
+        let url = PeerUrl::parse(url).map_err(|error| ApiError::bad_request(format!("{error}")).not_applied())?;
         if urls.contains(&url) {
-            return Err(ApiError::bad_request(format!("not applied: {url} is listed twice")));
+            return Err(ApiError::bad_request(format!("{url} is listed twice")).not_applied());
         }
         if urls.len() == URLS_MAX {
-            return Err(ApiError::bad_request(format!("not applied: a member can have at most {URLS_MAX} URLs")));
+            return Err(ApiError::bad_request(format!("a member can have at most {URLS_MAX} URLs")).not_applied());
         }
         urls.push(url);
     }

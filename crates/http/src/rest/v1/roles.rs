@@ -1,6 +1,5 @@
 //! `/v1/roles`: roles and their permissions.
 
-use hyper::Method;
 use raftkv_front_end::http::error::ApiError;
 use raftkv_json_types::{self as json, AddRoleRequest, GrantPermissionRequest, Permission, Range, RoleList};
 use raftkv_store::{Access, AuthChange, Bounds, KeyRange, Revisioned, Role};
@@ -13,63 +12,42 @@ const GRANT_FORM: &str = concat!(
     "use either key, or prefix, or start and end"
 );
 
-/// Responds to a request for the collection, `/v1/roles`.
-pub async fn all(mut request: ApiRequest<'_>) -> HandlerResult {
-    request.reject_unused()?;
-    match *request.method {
-        Method::GET | Method::HEAD => {
-            let Revisioned { header, value: roles } = request.kv.roles().await.map_err(ApiError::read)?;
-            let roles = roles.iter().map(|(name, role)| describe(name, role)).collect();
-            Success::large_json(header, &RoleList { roles }, request.client)
-        }
-        Method::POST => {
-            let AddRoleRequest { name } = read_json(&mut request, r#"{"name": "…"}"#).await?;
-            change(&request, AuthChange::AddRole { role: name }).await
-        }
-        _ => Err(ApiError::method("GET, HEAD, POST")),
-    }
+pub async fn list(request: &ApiRequest<'_>) -> HandlerResult {
+    let Revisioned { header, value: roles } = request.kv.roles().await?;
+    let roles = roles.iter().map(|(name, role)| describe(name, role)).collect();
+    Success::large_json(header, &RoleList { roles }, request.client)
 }
 
-/// Responds to a request for a path under `roles/`.
-pub async fn respond(request: ApiRequest<'_>, path: &str) -> HandlerResult {
-    match path.split_once('/') {
-        None => one(request, auth::name(path)?).await,
-        Some((role, "permissions")) => permissions(request, auth::name(role)?).await,
-        Some(_) => Err(ApiError::no_path()),
-    }
+pub async fn add(request: &mut ApiRequest<'_>) -> HandlerResult {
+    let AddRoleRequest { name } = read_json(request, r#"{"name": "…"}"#).await?;
+    change(request, AuthChange::AddRole { role: name }).await
 }
 
-async fn one(request: ApiRequest<'_>, role: String) -> HandlerResult {
-    request.reject_unused()?;
-    match *request.method {
-        Method::GET | Method::HEAD => {
-            let Revisioned { header, value } = request.kv.role(&role).await.map_err(ApiError::read)?;
-            Success::large_json(header, &describe(&role, &value), request.client)
-        }
-        Method::DELETE => change(&request, AuthChange::DeleteRole { role }).await,
-        _ => Err(ApiError::method("GET, HEAD, DELETE")),
-    }
+pub async fn get(request: &ApiRequest<'_>) -> HandlerResult {
+    let role = auth::name(request, "name")?;
+    let Revisioned { header, value } = request.kv.role(&role).await?;
+    Success::large_json(header, &describe(&role, &value), request.client)
 }
 
-async fn permissions(mut request: ApiRequest<'_>, role: String) -> HandlerResult {
-    match *request.method {
-        Method::POST => {
-            request.reject_unused()?;
-            let grant = read_json(&mut request, GRANT_FORM).await?;
-            change(&request, to_change(role, grant)).await
-        }
-        Method::DELETE => {
-            let keys = bounds(request.parameters.range()?)?;
-            request.reject_unused()?;
-            change(&request, AuthChange::RevokePermission { role, keys }).await
-        }
-        _ => Err(ApiError::method("POST, DELETE")),
-    }
+pub async fn delete(request: &ApiRequest<'_>) -> HandlerResult {
+    change(request, AuthChange::DeleteRole { role: auth::name(request, "name")? }).await
+}
+
+pub async fn grant(request: &mut ApiRequest<'_>) -> HandlerResult {
+    let role = auth::name(request, "name")?;
+    let grant = read_json(request, GRANT_FORM).await?;
+    change(request, to_change(role, grant)).await
+}
+
+pub async fn revoke(request: &mut ApiRequest<'_>) -> HandlerResult {
+    let role = auth::name(request, "name")?;
+    let keys = bounds(request.parameters.range()?)?;
+    change(request, AuthChange::RevokePermission { role, keys }).await
 }
 
 fn bounds(keys: Option<KeyRange<'_>>) -> Result<Bounds, ApiError> {
-    let usage = "not applied: specify a key, a prefix, or a start and an end; an empty prefix means all keys";
-    keys.map(|keys| Bounds::of(&keys)).ok_or_else(|| ApiError::bad_request(usage))
+    let usage = "specify a key, a prefix, or a start and an end; an empty prefix means all keys";
+    keys.map(|keys| Bounds::of(&keys)).ok_or_else(|| ApiError::bad_request(usage).not_applied())
 }
 
 fn to_change(role: String, grant: GrantPermissionRequest) -> AuthChange {

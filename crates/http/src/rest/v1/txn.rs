@@ -23,24 +23,21 @@ use crate::rest::parameters::{parse_millis, range};
 /// Maximum JSON size. Keys and values are limited to half of this, so base64 always fits.
 const TEXT_BYTES_MAX: usize = 8 << 20;
 
-pub async fn post(mut request: ApiRequest<'_>) -> HandlerResult {
-    let idempotency_key = request.headers.idempotency_key()?;
-    request.reject_unused()?;
-
+pub async fn post(request: &mut ApiRequest<'_>) -> HandlerResult {
+    let idempotency_key = request.headers.idempotency_key();
     let too_large =
         || ApiError::too_large("a transaction is limited to 8 MiB of JSON; base64 is more compact than escapes");
     let mut text = body::read(request.client, request.body, TEXT_BYTES_MAX, too_large).await?;
-    json::reserve_json(&mut text.charge, &text.bytes).await.map_err(ApiError::write_failed)?;
+    json::reserve_json(&mut text.charge, &text.bytes).await?;
     let txn: Txn = offload(text.bytes.len() > raftkv_memory_budget::SMALL_BYTES_MAX, || {
         serde_json::from_slice(&decode_body(&text.bytes))
     })
-    .map_err(|error| ApiError::bad_request(format!("not applied: invalid transaction: {error}")))?;
+    .map_err(|error| ApiError::bad_request(format!("invalid transaction: {error}")).not_applied())?;
 
     let mut blocks = Vec::new();
     add_block(&mut blocks, txn)?;
 
-    let Revisioned { header, value: result } =
-        request.kv.transact(blocks, idempotency_key.as_deref()).await.map_err(ApiError::write)?;
+    let Revisioned { header, value: result } = request.kv.transact(blocks, idempotency_key).await?;
     let response = TxnResult { revision: Some(header.revision), ..describe(&result) };
     Success::large_json(header, &response, request.client)
 }

@@ -12,7 +12,8 @@ use raftkv_store::{Error, KeyRange, RunningUndo, Undo, UndoError};
 
 use super::{ApiRequest, HandlerResult, Success, fields, list};
 
-pub async fn post(mut request: ApiRequest<'_>) -> HandlerResult {
+/// Ignores the idempotency key, because a repeated undo writes no key twice.
+pub async fn post(request: &mut ApiRequest<'_>) -> HandlerResult {
     let parameters = &mut request.parameters;
     let revision = parameters.number("revision")?;
     let keys = parameters.range()?.unwrap_or(KeyRange::ALL);
@@ -24,11 +25,6 @@ pub async fn post(mut request: ApiRequest<'_>) -> HandlerResult {
         (false, true) => Leased::Exclude,
         (true, true) => return Err(ApiError::bad_request("use either include_leased= or exclude_leased=")),
     };
-    // A repeated undo writes no key twice, so it needs no stored result.
-    request.headers.idempotency_key()?;
-    request.reject_unused()?;
-    // Otherwise a `dry_run` in the body would start a real undo.
-    request.reject_body(None).await?;
     let Some(revision @ 1..) = revision else {
         return Err(ApiError::bad_request("revision= must be the revision to undo, as /v1/history shows it"));
     };
@@ -91,7 +87,7 @@ fn explain(error: UndoError, revision: u64) -> ApiError {
                 .stating(StatedOutcome::Unknown)
                 .advise(REPEAT)
         }
-        UndoError::Store(failed) => ApiError::write(failed.clone()),
+        UndoError::Store(failed) => failed.clone().into(),
         UndoError::Incomplete { cause, .. } => {
             let advice = if let UndoError::Conflict = **cause { ", with exclude_changed=true" } else { "" };
             ApiError::new(StatusCode::GATEWAY_TIMEOUT, error.to_string())

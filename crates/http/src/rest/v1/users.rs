@@ -1,6 +1,5 @@
 //! `/v1/users`: users, their passwords and their roles.
 
-use hyper::Method;
 use raftkv_front_end::http::error::ApiError;
 use raftkv_json_types::{self as json, AddUserRequest, SetPasswordRequest, UserList};
 use raftkv_store::{AuthChange, PasswordHash, Revisioned, User};
@@ -8,69 +7,48 @@ use raftkv_store::{AuthChange, PasswordHash, Revisioned, User};
 use super::auth::{self, change, read_json};
 use super::{ApiRequest, HandlerResult, Success};
 
-/// Responds to a request for the collection, `/v1/users`.
-pub async fn all(mut request: ApiRequest<'_>) -> HandlerResult {
-    request.reject_unused()?;
-    match *request.method {
-        Method::GET | Method::HEAD => {
-            let Revisioned { header, value: users } = request.kv.users().await.map_err(ApiError::read)?;
-            let users = users.iter().map(|(name, user)| describe(name, user)).collect();
-            Success::large_json(header, &UserList { users }, request.client)
-        }
-        Method::POST => {
-            let AddUserRequest { name, password } =
-                read_json(&mut request, r#"{"name": "…", "password": "…"}"#).await?;
-            let password = hash(&request, password).await?;
-            change(&request, AuthChange::AddUser { user: name, password }).await
-        }
-        _ => Err(ApiError::method("GET, HEAD, POST")),
-    }
+pub async fn list(request: &ApiRequest<'_>) -> HandlerResult {
+    let Revisioned { header, value: users } = request.kv.users().await?;
+    let users = users.iter().map(|(name, user)| describe(name, user)).collect();
+    Success::large_json(header, &UserList { users }, request.client)
 }
 
-/// Responds to a request for a path under `users/`.
-pub async fn respond(request: ApiRequest<'_>, path: &str) -> HandlerResult {
-    match path.split('/').collect::<Vec<_>>()[..] {
-        [user] => one(request, auth::name(user)?).await,
-        [user, "password"] => password(request, auth::name(user)?).await,
-        [user, "roles", name] => role(request, auth::name(user)?, auth::name(name)?).await,
-        _ => Err(ApiError::no_path()),
-    }
+pub async fn add(request: &mut ApiRequest<'_>) -> HandlerResult {
+    let AddUserRequest { name, password } = read_json(request, r#"{"name": "…", "password": "…"}"#).await?;
+    let password = hash(request, password).await?;
+    change(request, AuthChange::AddUser { user: name, password }).await
 }
 
-async fn one(request: ApiRequest<'_>, user: String) -> HandlerResult {
-    request.reject_unused()?;
-    match *request.method {
-        Method::GET | Method::HEAD => {
-            let Revisioned { header, value } = request.kv.user(&user).await.map_err(ApiError::read)?;
-            Ok(Success::json(header, &describe(&user, &value)))
-        }
-        Method::DELETE => change(&request, AuthChange::DeleteUser { user }).await,
-        _ => Err(ApiError::method("GET, HEAD, DELETE")),
-    }
+pub async fn get(request: &ApiRequest<'_>) -> HandlerResult {
+    let user = auth::name(request, "name")?;
+    let Revisioned { header, value } = request.kv.user(&user).await?;
+    Ok(Success::json(header, &describe(&user, &value)))
 }
 
-async fn password(mut request: ApiRequest<'_>, user: String) -> HandlerResult {
-    request.reject_unused()?;
-    if request.method != Method::PUT {
-        return Err(ApiError::method("PUT"));
-    }
-    let SetPasswordRequest { password } = read_json(&mut request, r#"{"password": "…"}"#).await?;
-    let password = hash(&request, Some(password)).await?;
-    change(&request, AuthChange::SetPassword { user, password }).await
+pub async fn delete(request: &ApiRequest<'_>) -> HandlerResult {
+    change(request, AuthChange::DeleteUser { user: auth::name(request, "name")? }).await
 }
 
-async fn role(request: ApiRequest<'_>, user: String, role: String) -> HandlerResult {
-    request.reject_unused()?;
-    match *request.method {
-        Method::PUT => change(&request, AuthChange::GrantRole { user, role }).await,
-        Method::DELETE => change(&request, AuthChange::RevokeRole { user, role }).await,
-        _ => Err(ApiError::method("PUT, DELETE")),
-    }
+pub async fn set_password(request: &mut ApiRequest<'_>) -> HandlerResult {
+    let user = auth::name(request, "name")?;
+    let SetPasswordRequest { password } = read_json(request, r#"{"password": "…"}"#).await?;
+    let password = hash(request, Some(password)).await?;
+    change(request, AuthChange::SetPassword { user, password }).await
+}
+
+pub async fn grant_role(request: &ApiRequest<'_>) -> HandlerResult {
+    let (user, role) = (auth::name(request, "name")?, auth::name(request, "role")?);
+    change(request, AuthChange::GrantRole { user, role }).await
+}
+
+pub async fn revoke_role(request: &ApiRequest<'_>) -> HandlerResult {
+    let (user, role) = (auth::name(request, "name")?, auth::name(request, "role")?);
+    change(request, AuthChange::RevokeRole { user, role }).await
 }
 
 async fn hash(request: &ApiRequest<'_>, password: Option<String>) -> Result<Option<PasswordHash>, ApiError> {
     let Some(password) = password else { return Ok(None) };
-    Ok(Some(request.kv.hash_password(&password).await.map_err(ApiError::write)?.value))
+    Ok(Some(request.kv.hash_password(&password).await?.value))
 }
 
 fn describe(name: &str, user: &User) -> json::User {

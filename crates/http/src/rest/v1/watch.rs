@@ -20,7 +20,7 @@ use hyper::StatusCode;
 use raftkv_front_end::Period;
 use raftkv_front_end::http::client::ConnectedClient;
 use raftkv_front_end::http::error::ApiError;
-use raftkv_front_end::http::response::{EVENTS, RECONNECT, ResponseBody};
+use raftkv_front_end::http::response::{EVENTS, JSON, RECONNECT, ResponseBody};
 use raftkv_json_types::{WatchError, WatchMark, WatchMessage};
 use raftkv_store::{
     self as store, ApplyError, ClusterId, Consistency, Header, KeyRange, ListParts, Query, Rejection, Revisioned,
@@ -38,7 +38,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// reconnects with only some of the keys starts over.
 const INITIAL_ID: &str = "initial";
 
-pub async fn get(mut request: ApiRequest<'_>) -> HandlerResult {
+pub async fn get(request: &mut ApiRequest<'_>) -> HandlerResult {
     let parameters = &mut request.parameters;
     let range = parameters.range()?.unwrap_or(KeyRange::ALL);
     let revision = parameters.number("revision")?;
@@ -46,7 +46,6 @@ pub async fn get(mut request: ApiRequest<'_>) -> HandlerResult {
     let initial = parameters.flag("initial")?;
     let wait_millis = parameters.millis("wait")?;
     let id_in_query = parameters.bytes("last_event_id");
-    parameters.reject_unused()?;
     if initial && (revision.is_some() || wait_millis.is_some()) {
         return Err(ApiError::bad_request("initial= streams the current keys, so remove revision= and wait="));
     }
@@ -65,9 +64,9 @@ pub async fn get(mut request: ApiRequest<'_>) -> HandlerResult {
         Some(position) => request.kv.resume(range, position).await,
         None => request.kv.watch(range, revision).await,
     };
-    let Revisioned { header, value: watcher } = watch.map_err(ApiError::read)?;
+    let Revisioned { header, value: watcher } = watch?;
 
-    let cluster_id = request.api.service.cluster_id().await.map_err(ApiError::read_failed)?;
+    let cluster_id = request.api.service.cluster_id().await?;
     let format = if wait_millis.is_some() { EventFormat::LongPoll { prev } } else { EventFormat::Stream { prev } };
     let reader = EventReader {
         watcher,
@@ -88,7 +87,7 @@ pub async fn get(mut request: ApiRequest<'_>) -> HandlerResult {
     };
     let mut stream = EventStream { reader, initial, phase };
     // Without `initial`, a compacted position fails here, so the client gets an error status.
-    let first = stream.next().await.map_err(ApiError::read_failed)?;
+    let first = stream.next().await?;
     Ok(Success::stream(header, EVENTS, ResponseBody::stream(events(stream, first).map(Ok))))
 }
 
@@ -109,8 +108,8 @@ async fn resume_position(
     };
     match kv.check_cluster_id(cluster_id).await {
         Ok(_) => Ok(Some(position)),
-        Err(error) if initial && error.error == store::Error::AnotherCluster => Ok(None),
-        Err(error) => Err(ApiError::read(error)),
+        Err(failed) if initial && failed.error == store::Error::AnotherCluster => Ok(None),
+        Err(failed) => Err(failed.into()),
     }
 }
 
@@ -139,14 +138,14 @@ impl EventReader {
 }
 
 fn no_leader() -> ApiError {
-    ApiError::read_failed(store::Error::NotApplied(Rejection::NoLeader))
+    store::Error::NotApplied(Rejection::NoLeader).into()
 }
 
 /// Responds with the first events, or with none after `time` or on shutdown.
 async fn long_poll(mut reader: EventReader, time: Duration, header: Header) -> HandlerResult {
     let deadline = Instant::now() + time;
     let (text, revision) = loop {
-        if let Some(found) = reader.next().await.map_err(ApiError::read_failed)? {
+        if let Some(found) = reader.next().await? {
             break (found.text, found.revision);
         }
         // `Err` means that the time is up, and `Ok(false)` that the watch has ended.
@@ -159,7 +158,7 @@ async fn long_poll(mut reader: EventReader, time: Duration, header: Header) -> H
             break (encode_poll(&[], revision, next, reader.cluster_id, false).into(), revision);
         }
     };
-    Ok(Success::new(StatusCode::OK, Header { revision, ..header }, ResponseContent::Json(text)))
+    Ok(Success::new(StatusCode::OK, Header { revision, ..header }, ResponseContent::Whole(JSON, text)))
 }
 
 /// A watch that sends server-sent events.
