@@ -27,7 +27,7 @@ fn push_does_not_mix_with_a_concurrent_one() {
         let (_site, arguments) = prepare(&member, 0);
         member.run_disturbed::<Import>(&arguments, vec![other_push]).expect(1, "try again");
         assert_eq!(member.keys()["web/a"].0, "1");
-        member.run_disturbed::<Import>(&arguments, vec![put("webhooks/a", "1")]).expect(0, "1 updated");
+        member.run_disturbed::<Import>(&arguments, vec![put("webhooks/a", "1")]).expect(0, "update\tweb/a");
     }
 }
 
@@ -36,5 +36,7 @@ fn push_of_a_huge_tree_notices_a_concurrent_one() {
     let member = Member::start();
     let (_site, arguments) = prepare(&member, 4000);
     member.run_disturbed::<Import>(&arguments, vec![put("web/b", "other")]).expect(1, "0 updated");
-    member.run_disturbed::<Import>(&arguments, vec![delete("web/b")]).expect(1, "2 updated");
+    // Only the comparison after the write finds a deletion.
+    member.write([put("web/b", "1")]);
+    member.run_disturbed::<Import>(&arguments, vec![delete("web/b")]).expect(1, "1 updated");
 }
