@@ -244,6 +244,7 @@ pub struct Config {
     ///
     /// The default is a quarter of --quota-bytes if that is less. If the voters have different
     /// values, the largest applies. It cannot exceed a sixth of any voter's memory above 64MiB.
+    /// The history may always grow to 32MiB, or to an eighth of the live data if that is more.
     #[arg(long, value_name = "BYTES", value_parser = bytes(ranges::HISTORY_BYTES), help_heading = "Storage")]
     pub history_bytes: Option<u64>,
 
