@@ -1,4 +1,4 @@
-//! Tests that this version reads the files of every release, as `docs/compatibility.md` promises.
+//! Tests that this version reads the files of every release, as `docs/upgrade.md` promises.
 //! `tests/release/formats/record` has recorded them.
 
 use std::fs;

@@ -23,7 +23,18 @@ from members import HOST, Member
 RAFTKV, ETCD, PORT, PEER_PORT = sys.argv[1:]
 TIMEOUT_SECONDS = 60
 
-# Patterns for the differences that docs/etcd.md explains.
+# Patterns for the known differences from the gateway of etcd 3.7:
+# - A watch gets each new revision in its own response, unless it is 1,000 revisions behind. Changes
+#   from before its creation arrive together, up to about 200 events or 64 KiB.
+# - A range above 1 MiB and a stream without results have a Content-Length. In other streams, each
+#   newline is in the chunk of its message.
+# - Only allowed origins get CORS headers, and a WebSocket handshake gets 501.
+# - Responses have headers against caching, buffering and content sniffing, and lack
+#   Grpc-Metadata-Content-Type. All JSON is labeled as such, and a 401 asks for a Bearer token.
+# - Errors also have etcd 3.5's fields, and /version also has `api` and `version`.
+# - Malformed JSON gets other messages, and a put of 2 to 6 MiB gets 400 instead of 429.
+# - OPTIONS works like GET at a health path, and like /readyz at /.
+# - Member IDs and auth revisions differ. The role root covers the keys from \0.
 KNOWN = [
     r"^WebSocket: ",
     r"^OPTIONS \S+: (header (Content-|X-Raft-)|chunks|message)",

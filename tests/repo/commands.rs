@@ -67,6 +67,19 @@ fn examples_in_help_texts_are_portable() {
     assert_portable(&texts);
 }
 
+#[test]
+fn configuration_page_has_every_server_flag() {
+    let help = stdout_of(command(env!("CARGO_BIN_EXE_raftkv")).args(["help", "serve"]));
+    let declarations = help.lines().filter(|line| line.starts_with("      --"));
+    let flags = Vec::from_iter(declarations.filter_map(|line| line.trim_start().split([' ', '[']).next()));
+    assert!(flags.len() > 50, "only {} flags were found", flags.len());
+    let page = fs::read_to_string(root().join("docs/configuration.md")).unwrap();
+    let first_cells = Vec::from_iter(page.lines().filter_map(|line| line.strip_prefix('|')?.split('|').next()));
+    let has_row = |flag: &str| first_cells.iter().any(|cell| cell.contains(&format!("`{flag}`")));
+    let missing = Vec::from_iter(flags.into_iter().filter(|flag| !has_row(flag)));
+    assert!(missing.is_empty(), "docs/configuration.md has no row for {missing:?}");
+}
+
 /// Checks pairs of a source and its commands, and reports all mistakes at once.
 fn assert_portable(texts: &[(String, String)]) {
     let mut report = String::new();

@@ -1,4 +1,4 @@
-//! The upgrade test: an operator upgrades three members as `docs/compatibility.md` describes, while
+//! The upgrade test: an operator upgrades three members as `docs/upgrade.md` describes, while
 //! the chaos test's clients run. `scripts/upgrade` starts it.
 //!
 //! The cluster has TLS, users and continuous backups. After each step, every kind of client

@@ -72,7 +72,7 @@ check_go_example() {
     wait_until grep -q "lock acquired" competitor.log
 }
 
-# Shows that etcd has the faults that docs/comparison.md lists, and that raftkv does not.
+# Shows that etcd has the faults in clientv3/complaints, and that raftkv does not.
 check_complaints() {
     go build -C "$repository/tests/compatibility/clientv3" -o "$RAFTKV_TOOLS/go/" ./complaints
     build_etcd

@@ -1,4 +1,4 @@
-//! Runs the commands of the systemd service with which `docs/install.md` takes local backups.
+//! Runs the commands of the systemd service with which `docs/backup.md` takes local backups.
 
 use std::fs::{self, File};
 use std::time::{Duration, SystemTime};
@@ -13,7 +13,7 @@ fn timer_expires_old_backups_only_after_a_new_one() {
     let mut cluster = Cluster::start_secured(1, &[]);
     let (shell, target) = (Shell::root(&cluster), cluster.root.path().join("backups"));
     let node = &mut cluster.nodes[0];
-    let page = fs::read_to_string(root().join("docs/install.md")).unwrap();
+    let page = fs::read_to_string(root().join("docs/backup.md")).unwrap();
     let script = Vec::from_iter(page.lines().filter_map(|line| line.strip_prefix("    ExecStart=")))
         .join(" && ")
         .replace("/var/backups/raftkv", text(&target))

@@ -20,6 +20,9 @@ use crate::requirements::{require_program, require_python_module};
 const TUTORIAL: &str = "docs/tutorial.md";
 /// This page has its own test, because it starts six machines.
 const SMALL_CLUSTERS: &str = "docs/small-clusters.md";
+/// These pages have their own tests, because they continue on the cluster of `docs/production.md`.
+const RECOVERY: &str = "docs/recovery.md";
+const SECURITY: &str = "docs/security.md";
 
 #[test]
 fn documented_commands_print_what_is_shown() {
@@ -56,6 +59,35 @@ fn small_clusters_work_in_zsh() {
     run_alone(Shell::Zsh, SMALL_CLUSTERS, &["zsh", "jq"]);
 }
 
+#[test]
+fn secured_cluster_is_restored_and_recovered() {
+    run_on_secured_cluster(Shell::Bash, RECOVERY);
+}
+
+#[test]
+fn secured_cluster_gets_users_and_new_secrets() {
+    run_on_secured_cluster(Shell::Bash, SECURITY);
+}
+
+#[test]
+#[ignore = "slow"]
+fn secured_cluster_pages_work_in_zsh() {
+    if require_program("zsh") {
+        run_on_secured_cluster(Shell::Zsh, RECOVERY);
+        run_on_secured_cluster(Shell::Zsh, SECURITY);
+    }
+}
+
+fn run_on_secured_cluster(shell: Shell, page: &str) {
+    if !require_shell_tools() {
+        return;
+    }
+    let [mut steps, own_steps] = ["docs/production.md", page].map(|page| blocks(&read(page)));
+    assert!(!own_steps.is_empty(), "{page} has no commands: are blocks found?");
+    steps.extend(own_steps);
+    run_page(shell, page, &steps);
+}
+
 fn run_pages(shell: Shell) {
     if !require_shell_tools() || !require_program("jq") {
         return;
@@ -63,12 +95,12 @@ fn run_pages(shell: Shell) {
     let mut pages_with_commands = Vec::new();
     for page in pages() {
         let blocks = blocks(&read(&page));
-        if !blocks.is_empty() && page != TUTORIAL && page != SMALL_CLUSTERS {
+        if !blocks.is_empty() && ![TUTORIAL, SMALL_CLUSTERS, RECOVERY, SECURITY].contains(&page.as_str()) {
             run_page(shell, &page, &blocks);
             pages_with_commands.push(page);
         }
     }
-    for page in ["README.md", "docs/http-api.md", "docs/operations.md", "docs/security.md"] {
+    for page in ["README.md", "docs/http-api.md", "docs/operations.md", "docs/production.md"] {
         assert!(pages_with_commands.iter().any(|found| found == page), "{page} has no commands: are blocks found?");
     }
 }

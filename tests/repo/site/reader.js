@@ -5,7 +5,7 @@ const { assert, story } = require('./browser.js');
 // Each query, and a page that must be among its first three results.
 const SEARCHES = [
   ['--quota-bytes', 'docs/configuration.html'],
-  ['restore', 'docs/backup.html'],
+  ['restore', 'docs/recovery.html'],
   ['enable TLS', 'docs/security.html'],
   ['distributed lock', 'docs/http-api.html'],
   ['MULTI', 'docs/redis.html'],
@@ -37,8 +37,8 @@ story(async ({ page, open, check }) => {
     assert(!best.some((result) => result.includes('design/')), `${query} finds ${best}`);
   }
 
-  await navigate('Comparison and limits');
-  await page.waitForURL('**/docs/comparison.html');
+  await navigate('Limits');
+  await page.waitForURL('**/docs/limits.html');
   await check('tables');
 
   await navigate('Architecture');

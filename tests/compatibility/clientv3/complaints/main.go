@@ -1,4 +1,4 @@
-// Reproduces common complaints of etcd's users, which docs/comparison.md lists.
+// Reproduces common complaints of etcd's users, which raftkv must not share.
 //
 //	complaints URL affected|unaffected
 //

@@ -95,7 +95,7 @@ impl Checkout {
 
     /// Waits until the running services of these machines are ready.
     pub fn wait_ready(&self, machines: &[u32]) {
-        let scheme = "$(grep -q -e --secret-file flags && echo https || echo http)";
+        let scheme = "$(grep -qs secret-file flags etc/raftkv/raftkv.toml && echo https || echo http)";
         let is_ready = format!("{CURL_UNTIL_READY} --insecure {scheme}://$RAFTKV_LISTEN/readyz");
         for &machine in machines {
             self.run_on(machine, &format!("[[ ! -e pid ]] || {is_ready} || {{ cat log >&2; exit 1; }}"));
@@ -181,12 +181,14 @@ RAFTKV_PORT=9121 RAFTKV_CLUSTER=http://127.0.0.1:9021 exec "$RAFTKV_BIN" "${@:2}
 "#;
 
 /// Maps the documented host names to loopback, and a machine's paths to `home`. The simulated
-/// machines have no group `raftkv`.
+/// machines have no user or group `raftkv`.
 pub fn localize(text: &str, home: &str) -> String {
     text.replace("://kv", "://127.0.0.")
         .replace("/var/", &format!("{home}/var/"))
         .replace("/etc/raftkv", &format!("{home}/etc/raftkv"))
         .replace(" -g raftkv ", " ")
+        .replace("chown -R raftkv: ", "test -d ")
+        .replace("runuser -u raftkv -- ", "")
 }
 
 /// Runs `raftkv`. A server starts as a service, as with a unit file.
@@ -222,6 +224,7 @@ if [[ $1 == stop || $1 == restart ]]; then
     rm pid
 fi
 if [[ $1 == start || $1 == restart ]]; then
+    [[ -e flags ]] || echo --config etc/raftkv/raftkv.toml >flags
     eval "exec \"$RAFTKV_BIN\" $(<flags)" >>log 2>&1 </dev/null &
     echo $! >pid
 fi

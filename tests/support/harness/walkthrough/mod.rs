@@ -12,8 +12,9 @@
 //!
 //! A block after the words "On `kv1` and `kv2`:" runs on each of those machines. The machine `kv2` is
 //! simulated by the address 127.0.0.2 and its own directory. There, `raftkv --…` starts a service,
-//! and `systemctl` starts and stops it. A running service must be ready by the end of the block,
-//! unless the words before it say that it "waits for the others".
+//! and `systemctl` starts and stops it. Without such a command, the service reads the Debian
+//! package's `raftkv.toml`. A running service must be ready by the end of the block, unless the
+//! words before it say that it "waits for the others".
 //! `scp` copies a file to another machine, and a new password is never prompted for.
 //!
 //! The documented ports are replaced with reserved ones, so another raftkv may be running.
@@ -30,7 +31,7 @@ use crate::requirements::{require, require_loopback_addresses, require_program, 
 
 /// Runs the blocks of one page in an empty checkout.
 pub fn run_page(shell: Shell, page: &str, blocks: &[Block]) {
-    let has_machines = ["docs/operations.md", "docs/security.md", "docs/small-clusters.md"].contains(&page);
+    let has_machines = blocks.iter().any(|block| block.machines != [1]);
     if has_machines && !require_loopback_addresses() {
         return;
     }
