@@ -6,7 +6,7 @@ use raftkv_cluster::status::MemberHealth::*;
 use raftkv_cluster::status::RaftRole;
 
 use super::*;
-use crate::{Severity, advise};
+use crate::advise;
 
 fn members(voters: u64) -> Vec<MemberStatus> {
     let member = |id| MemberStatus {
