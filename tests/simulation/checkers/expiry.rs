@@ -7,7 +7,7 @@ use raftkv_base::rare_paths::count_reached;
 use raftkv_cluster::MemberId;
 use raftkv_log::ClusterChange;
 use raftkv_redis::testing::run_programs;
-use raftkv_store::{ApplyError, Block, Error, LeaseOption, Op, Revisioned, Service};
+use raftkv_store::{ApplyError, Block, Error, Failed, LeaseOption, Op, Service};
 use tokio::time::{sleep, timeout};
 
 use crate::workloads::clients::reconfigure;
@@ -56,7 +56,7 @@ pub async fn hold_leases(world: &Shared, until: Millis, mut rng: Rng) {
             let sent_at = now(world);
             match timeout(CLIENT_TIMEOUT, renewing.session(&caller()).renew(id)).await {
                 Ok(Ok(_)) => renewed_at = sent_at,
-                Ok(Err(Revisioned { value: Error::Apply(ApplyError::LeaseNotFound(_)), .. })) => {
+                Ok(Err(Failed { error: Error::Apply(ApplyError::LeaseNotFound(_)), .. })) => {
                     let held_millis = now(world) - renewed_at;
                     if held_millis < ttl_millis {
                         let why = format!("lease {id} ended after {held_millis} ms instead of {ttl_millis} ms");

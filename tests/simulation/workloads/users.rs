@@ -16,8 +16,8 @@ use fastrand::Rng;
 use raftkv_base::rare_paths::count_reached;
 use raftkv_store::command::ROOT;
 use raftkv_store::{
-    Access, ApplyError, AuthChange, Bounds, Caller, Consistency, Credentials, Error, KeyRange, LastPassword, Login,
-    PasswordHash, Revisioned, Service, WatchPosition, testing,
+    Access, ApplyError, AuthChange, Bounds, Caller, Consistency, Credentials, Error, Failed, KeyRange, LastPassword,
+    Login, PasswordHash, Revisioned, Service, WatchPosition, testing,
 };
 use tokio::time::{sleep, timeout};
 
@@ -111,7 +111,7 @@ impl Client {
             }
             let service = self.service().await?;
             let outcome = timeout(CLIENT_TIMEOUT, service.session(&caller()).change_auth(change.clone())).await;
-            if let Ok(Ok(_) | Err(Revisioned { value: Error::Apply(ApplyError::Auth(_)), .. })) = outcome {
+            if let Ok(Ok(_) | Err(Failed { error: Error::Apply(ApplyError::Auth(_)), .. })) = outcome {
                 return Some(());
             }
             sleep(Duration::from_millis(100)).await;
@@ -195,10 +195,10 @@ impl Client {
             };
             match response {
                 // A front end would first wait until this member has the token.
-                Err(Revisioned { header, .. }) if header.index < token_index => {}
+                Err(Failed { header: Some(header), .. }) if header.index < token_index => {}
                 Ok(header) => self.check(header.index, password, access, key, true),
-                Err(Revisioned { header, value: Error::Apply(ApplyError::Denied(_)) }) => {
-                    self.check(header.index, password, access, key, false);
+                Err(Failed { error: Error::Apply(ApplyError::Denied(_)), header, .. }) => {
+                    self.check(header.expect("a state has denied it").index, password, access, key, false);
                 }
                 Err(_) => {}
             }
