@@ -6,19 +6,15 @@
 use std::time::Instant;
 
 use bytes::Bytes;
-use mlua::{Error, Function, HookTriggers, Lua, LuaOptions, LuaString, StdLib, Table, Value, VmState};
+use mlua::{Error, Function, Lua, LuaOptions, LuaString, StdLib, Table, Value};
 
 use crate::limits::{Deadline, OutputLimit, ScriptError, ScriptLimits, check_deadline};
 use crate::reply::{self, Reply};
 use crate::script::Script;
-use crate::{json, library};
+use crate::{hook, json, library};
 
-/// The number of Lua instructions between deadline checks. It is low, because one instruction can
-/// copy or compare a string as large as the memory limit.
-const HOOK_INSTRUCTIONS: u32 = 10;
-
-/// The garbage that a Lua state may keep between runs.
-const GARBAGE_BYTES_MAX: usize = 256 << 10;
+/// The garbage that a Lua state may keep between runs. The next run then starts with a small heap.
+const GARBAGE_BYTES_MAX: usize = hook::SMALL_HEAP_BYTES / 2;
 
 /// Maximum number of Lua values that Rust references at once. Decoding JSON needs the most: two for
 /// each level.
@@ -76,9 +72,6 @@ impl LuaState {
         // keeps that stack from growing. The stack never shrinks, so grow it now.
         drop(Vec::from_iter((0..REFERENCES_MAX).map(|_| lua.globals())));
         lua.gc_collect()?;
-        lua.set_global_hook(HookTriggers::new().every_nth_instruction(HOOK_INSTRUCTIONS), |lua, _| {
-            check_deadline(lua).map(|()| VmState::Continue)
-        })?;
         Ok(Self { idle_bytes: lua.used_memory(), lua, globals, entry })
     }
 
@@ -96,21 +89,27 @@ impl LuaState {
             Some(deadline) => lua.set_app_data(Deadline(deadline)),
             None => lua.remove_app_data(),
         };
+        hook::start(lua, self.idle_bytes)?;
         // `cjson.encode` reads this limit. The commands and the reply get their own below.
         lua.set_app_data(OutputLimit(limits.memory_bytes));
 
         let mut commands_budget = OutputLimit(limits.memory_bytes);
         let list = |items: &[Bytes]| lua.create_sequence_from(items.iter().map(LuaString::wrap));
         let enter = |execute: Function| -> mlua::Result<_> {
-            self.entry.call((script.load(lua, self.globals.clone())?, list(keys)?, list(arguments)?, execute))
+            let inputs = (script.load(lua, self.globals.clone())?, list(keys)?, list(arguments)?, execute);
+            hook::adapt(lua)?;
+            self.entry.call(inputs)
         };
 
         let (status, value, line): (LuaString, Value, Option<usize>) = lua.scope(|scope| {
-            let execute = scope.create_function_mut(|lua, words: Table| {
-                let words = words.sequence_values().map(|word| reply::argument(&word?, &mut commands_budget));
-                let words = words.collect::<mlua::Result<_>>()?;
+            let execute = scope.create_function_mut(|lua, (values, count): (Table, usize)| {
+                let words = reply::command(&values, count, &mut commands_budget)?;
                 check_deadline(lua)?;
-                reply::to_lua(lua, call(words))
+                let reply = words.map_or_else(|message| Reply::Error(message.to_owned()), &mut *call);
+                let has_failed = matches!(reply, Reply::Error(_));
+                let reply = reply::to_lua(lua, reply)?;
+                hook::adapt(lua)?;
+                Ok((reply, has_failed))
             })?;
             lua.set_memory_limit(lua.used_memory().saturating_add(limits.memory_bytes))?;
             let result = enter(execute);

@@ -36,6 +36,7 @@
 //!
 //! Lua raises errors with `longjmp`, so nothing here depends on unwinding.
 
+mod hook;
 mod interpreter;
 mod json;
 mod library;

@@ -1,7 +1,7 @@
 //! Converts between Redis replies and Lua values, by the rules of Redis.
 
 use bytes::Bytes;
-use mlua::{Error, Lua, LuaString, Result, Value};
+use mlua::{Error, Lua, LuaString, Result, Table, Value};
 
 use crate::limits::{OutputLimit, ScriptError, check_deadline, one_line};
 use crate::number;
@@ -66,16 +66,32 @@ pub fn from_lua(lua: &Lua, value: &Value, depth: usize, budget: &mut OutputLimit
     })
 }
 
-/// Converts a string or a number into the argument of a command.
-pub fn argument(value: &Value, budget: &mut OutputLimit) -> Result<Bytes> {
-    let text = match value {
-        Value::String(text) => return copy(text, budget),
-        Value::Integer(number) => number.to_string(),
-        Value::Number(number) => number::argument(*number),
-        other => unreachable!("`redis.lua` passed on {other:?}"),
-    };
-    budget.spend(text.len())?;
-    Ok(text.into())
+/// Converts the `count` arguments of `redis.call` into a command. The inner error is the reply to
+/// invalid arguments.
+pub fn command(
+    values: &Table,
+    count: usize,
+    budget: &mut OutputLimit,
+) -> Result<std::result::Result<Vec<Bytes>, &'static str>> {
+    if count == 0 {
+        return Ok(Err("ERR Please specify at least one argument for this redis lib call"));
+    }
+    let mut words = Vec::with_capacity(count);
+    for value in values.sequence_values().take(count) {
+        let text = match value? {
+            Value::String(text) => {
+                words.push(copy(&text, budget)?);
+                continue;
+            }
+            Value::Integer(number) => number.to_string(),
+            Value::Number(number) => number::argument(number),
+            _ => break,
+        };
+        budget.spend(text.len())?;
+        words.push(text.into());
+    }
+    let is_complete = words.len() == count;
+    Ok(if is_complete { Ok(words) } else { Err("ERR Lua redis lib command arguments must be strings or integers") })
 }
 
 fn copy(text: &LuaString, budget: &mut OutputLimit) -> Result<Bytes> {

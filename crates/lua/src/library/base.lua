@@ -37,7 +37,13 @@ local function integer(value, default)
   return tointeger(value < 0 and -(-value // 1) or value // 1) or math.mininteger
 end
 
-host.fail, host.expect = fail, expect
+-- Passes on a new string that may be much larger than its inputs. See `hook.rs`.
+local function grown(result)
+  if #result > 4096 then host.adapt_hook() end
+  return result
+end
+
+host.fail, host.expect, host.grown = fail, expect, grown
 host.text, host.number, host.integer = text, number, integer
 
 G._VERSION = 'Lua 5.1'
@@ -156,7 +162,7 @@ local function concat(left, right)
   right, saved = saved, nil
   local left_kind, right_kind = type(left), type(right)
   if left_kind == 'number' or left_kind == 'string' then
-    if right_kind == 'string' and left_kind == 'string' then return left .. right end
+    if right_kind == 'string' and left_kind == 'string' then return grown(left .. right) end
     if right_kind == 'string' or right_kind == 'number' then return text(left) .. text(right) end
     left_kind = right_kind
   end

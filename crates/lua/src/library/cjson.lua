@@ -11,6 +11,6 @@ end
 
 G.cjson = {
   null = host.null,
-  encode = function(value) return checked(host.encode_json(value)) end,
+  encode = function(value) return host.grown(checked(host.encode_json(value))) end,
   decode = function(json) return checked(host.decode_json(host.text(json))) end,
 }

@@ -11,7 +11,7 @@ use std::hash::{BuildHasher, RandomState};
 use mlua::{Function, Lua, LuaString, Result, Table, Value};
 
 use crate::script::{CHUNK_NAME, sha1_hex};
-use crate::{json, pattern};
+use crate::{hook, json, pattern};
 
 /// Returns the read-only globals of scripts, and the function that runs a script.
 pub fn load(lua: &Lua) -> Result<(Table, Function)> {
@@ -25,6 +25,7 @@ pub fn load(lua: &Lua) -> Result<(Table, Function)> {
     host.set("search", lua.create_function(pattern::search)?)?;
     host.set("encode_json", lua.create_function(json::encode)?)?;
     host.set("decode_json", lua.create_function(json::decode)?)?;
+    host.set("adapt_hook", lua.create_function(|lua, ()| hook::adapt(lua))?)?;
     host.set("line", lua.create_function(|lua, ()| Ok(script_line(lua)))?)?;
     host.set("sha1", lua.create_function(|_, text: LuaString| Ok(sha1_hex(&text.as_bytes())))?)?;
     host.set("seed", lua.create_function(|_, ()| Ok(RandomState::new().hash_one(0).cast_signed()))?)?;

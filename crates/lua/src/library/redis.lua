@@ -3,9 +3,9 @@
 -- `G` holds the globals of scripts, and `host` the functions that the library's files share. See
 -- `mod.rs`.
 local G, host = ...
-local type, rawget, text = type, rawget, host.text
+local type, rawget, select, text = type, rawget, select, host.text
 
--- Executes a command for the current run.
+-- Executes a command for the current run. Returns its reply, and whether that is an error.
 local execute
 
 local redis = {
@@ -15,24 +15,13 @@ local redis = {
 }
 G.redis = redis
 
-local function try(...)
-  local words, count = { ... }, select('#', ...)
-  if count == 0 then
-    return { err = 'ERR Please specify at least one argument for this redis lib call' }
-  end
-  for i = 1, count do
-    local kind = type(words[i])
-    if kind ~= 'string' and kind ~= 'number' then
-      return { err = 'ERR Lua redis lib command arguments must be strings or integers' }
-    end
-  end
-  return execute(words)
+function redis.pcall(...)
+  return (execute({ ... }, select('#', ...)))
 end
-redis.pcall = try
 
 function redis.call(...)
-  local reply = try(...)
-  if type(reply) == 'table' and reply.err then error(reply) end
+  local reply, has_failed = execute({ ... }, select('#', ...))
+  if has_failed then error(reply) end
   return reply
 end
 

@@ -30,7 +30,7 @@ end
 
 function S.rep(subject, count)
   subject, count = text(subject), integer(count)
-  return subject == '' and '' or string.rep(subject, count)
+  return subject == '' and '' or host.grown(string.rep(subject, count))
 end
 
 -- Patterns
@@ -127,7 +127,7 @@ function S.gsub(subject, pattern, replacement, count_max)
     if not has_matched then break end
   end
   parts[#parts + 1] = sub(subject, copied + 1)
-  return concat(parts), count
+  return host.grown(concat(parts)), count
 end
 
 -- Formatting

@@ -54,7 +54,7 @@ function T.concat(list, separator, first, last)
   for i = integer(first, 1), integer(last, #expect('table', list)) do
     parts[#parts + 1] = text(rawget(list, i))
   end
-  return table.concat(parts, separator == nil and '' or text(separator))
+  return host.grown(table.concat(parts, separator == nil and '' or text(separator)))
 end
 
 -- Each comparison is a Lua function, so that the hook can interrupt the sort.
