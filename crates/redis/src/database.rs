@@ -1,12 +1,16 @@
-//! Databases as key prefixes. Database 0 is the whole keyspace, and database 1 is `redis/db1/`.
+//! Databases as key prefixes. Database 1 is `redis/db1/`, and database 0 has no prefix.
 //!
 //! Clients never see the prefix: [`Prefix`] adds it to the keys of each command, and strips it from
 //! the keys in each reply.
+//!
+//! Database 0 shares its keys with HTTP and etcd clients. Its ranges are the gaps between the other
+//! databases, so that `KEYS`, `SCAN` or `FLUSHDB` never reach the keys of another application.
 
 use std::borrow::Cow;
+use std::sync::LazyLock;
 
 use bytes::Bytes;
-use raftkv_store::{Block, KeyEntry, KeyRange, Op, OpResult};
+use raftkv_store::{Block, KeyEntry, KeyRange, Op, OpResult, Page, Query};
 
 use super::resp::Frame;
 use super::step::{Step, ToReply, integer};
@@ -30,6 +34,13 @@ pub const PREFIXES: [&str; 16] = [
     "redis/db14/",
     "redis/db15/",
 ];
+
+/// The ranges of the databases from 1 on, in key order.
+static PREFIXED_RANGES: LazyLock<Vec<KeyRange<'static>>> = LazyLock::new(|| {
+    let mut prefixes = PREFIXES[1..].to_vec();
+    prefixes.sort_unstable();
+    prefixes.into_iter().map(|prefix| KeyRange::Prefix(prefix.as_bytes().into())).collect()
+});
 
 /// The part of the keyspace that a connection's commands work on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -95,6 +106,57 @@ impl Database {
 pub struct Prefix(&'static [u8]);
 
 impl Prefix {
+    /// Returns the prefixes of all databases, by their number.
+    pub fn all() -> [Prefix; PREFIXES.len()] {
+        PREFIXES.map(|prefix| Prefix(prefix.as_bytes()))
+    }
+
+    /// Returns the stored ranges that make up the database, in key order.
+    pub fn ranges(self) -> Vec<KeyRange<'static>> {
+        self.parts_of(&KeyRange::Prefix(self.0.into()))
+    }
+
+    /// Returns the parts of a stored range that belong to no other database, in key order.
+    fn parts_of(self, keys: &KeyRange<'_>) -> Vec<KeyRange<'static>> {
+        if !self.0.is_empty() {
+            return vec![keys.to_static()];
+        }
+        let mut parts = Vec::new();
+        let mut rest = keys.to_static();
+        for other in PREFIXED_RANGES.iter() {
+            if other.contains(rest.start()) || rest.contains(other.start()) {
+                parts.push(rest.before(other.start()));
+                rest =
+                    KeyRange::Span { start: other.end().unwrap_or_default().into(), end: rest.end().map(Cow::Owned) };
+            }
+        }
+        parts.push(rest);
+        parts.retain(|part| part.reaches(part.start()));
+        parts
+    }
+
+    /// Limits a step whose operation reads or deletes a stored range to the keys of this database.
+    /// The reply function of a read still gets one page.
+    pub fn confine(self, Step { mut block, reply }: Step<'_>) -> Step<'_> {
+        match &block.then[..] {
+            [Op::Delete { keys, prev }] if !matches!(keys, KeyRange::One(_)) => {
+                block.then = self.parts_of(keys).into_iter().map(|keys| Op::Delete { keys, prev: *prev }).collect();
+                Step { block, reply }
+            }
+            [Op::Get(query)] if !matches!(query.keys, KeyRange::One(_)) => {
+                let limit = usize::try_from(query.limit).unwrap_or(usize::MAX);
+                let read = |keys| Op::Get(Query { keys, ..query.clone() });
+                block.then = self.parts_of(&query.keys).into_iter().map(read).collect();
+                let reply: ToReply<'_> = Box::new(move |context, mut done| {
+                    done.results = vec![OpResult::Got(join_pages(done.results, limit))];
+                    reply(context, done)
+                });
+                Step { block, reply }
+            }
+            _ => Step { block, reply },
+        }
+    }
+
     /// Returns the stored name of a key.
     pub fn key(self, key: &[u8]) -> Vec<u8> {
         [self.0, key].concat()
@@ -114,7 +176,7 @@ impl Prefix {
     /// Moves a step into the database. Its reply function still sees the client's names.
     pub fn step(self, step: Step<'_>) -> Step<'_> {
         if self.0.is_empty() {
-            return step;
+            return self.confine(step);
         }
         let Step { mut block, reply } = step;
         self.add_to_block(&mut block);
@@ -146,6 +208,41 @@ impl Prefix {
         match keys {
             KeyRange::One(key) | KeyRange::Prefix(key) => *key = Cow::Owned(self.key(key)),
             KeyRange::Span { .. } => unreachable!("a command names keys or a prefix: {keys:?}"),
+        }
+    }
+}
+
+/// Joins the pages of consecutive ranges into one page with at most `limit` entries.
+fn join_pages(results: Vec<OpResult>, limit: usize) -> Page {
+    let mut joined = Page::default();
+    for result in results {
+        let OpResult::Got(mut page) = result else { unreachable!("the operation reads: {result:?}") };
+        joined.entries.append(&mut page.entries);
+        joined.more |= page.more;
+        joined.count = page.count.map(|count| count + joined.count.unwrap_or(0));
+    }
+    joined.more |= joined.entries.len() > limit;
+    joined.entries.truncate(limit);
+    joined
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const NAME: &str = "(a|z|redis/|redis/db[0129]{0,2}[./0]?a?)?";
+
+    proptest! {
+        #[test]
+        fn database_0_has_the_keys_of_no_other(start in NAME, cursor in proptest::option::of(NAME), key in NAME) {
+            let matching = KeyRange::Prefix(start.as_bytes().into());
+            let keys = cursor.map_or(matching.clone(), |cursor| matching.after(cursor.as_bytes()));
+            let parts = Prefix(b"").parts_of(&keys);
+            let is_own = keys.contains(key.as_bytes()) && !PREFIXES[1..].iter().any(|other| key.starts_with(other));
+            prop_assert_eq!(parts.iter().filter(|part| part.contains(key.as_bytes())).count(), usize::from(is_own));
+            prop_assert!(parts.is_sorted_by_key(KeyRange::start));
         }
     }
 }

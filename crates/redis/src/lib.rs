@@ -8,7 +8,7 @@
 //! resp.rs         the wire format              glob.rs         key patterns
 //! database.rs     databases as key prefixes    sentinel.rs     which member is the master
 //! errors.rs       error replies                script/         EVAL, RENAME, …
-//! subscriptions.rs  Sentinel's channels
+//! inline.rs       quotes in inline commands    subscriptions.rs  Sentinel's channels
 //! ```
 
 mod client;
@@ -17,6 +17,7 @@ mod connection;
 mod database;
 mod errors;
 mod glob;
+mod inline;
 mod large_delete;
 mod outbox;
 mod pipeline;

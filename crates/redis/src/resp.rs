@@ -7,6 +7,8 @@ use std::ops::Range;
 
 use bytes::{Buf, Bytes, BytesMut};
 
+use super::inline;
+
 /// Maximum size of a command with all its arguments. It exceeds any command that the store accepts.
 pub const COMMAND_BYTES_MAX: usize = 5 << 20;
 
@@ -143,11 +145,12 @@ impl Parser {
         let line = buffer.split_to(end).freeze();
         buffer.advance(1);
         let names_host = line.get(..5).is_some_and(|start| start.eq_ignore_ascii_case(b"Host:"));
-        if names_host || line.starts_with(TLS_HANDSHAKE) || line.windows(6).any(|part| part == b" HTTP/") {
+        // A quoted value may contain a request line, but then the line does not end with its version.
+        let is_request_line = matches!(line.trim_ascii_end(), [.., b' ', b'H', b'T', b'T', b'P', b'/', _, b'.', _]);
+        if names_host || is_request_line || line.starts_with(TLS_HANDSHAKE) {
             return Err(BadInput::Http);
         }
-        let words = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
-        Ok(Input::Command(words.map(|word| line.slice_ref(word)).collect()))
+        inline::split(&line).map(Input::Command).ok_or(BadInput::Malformed("unbalanced quotes in request"))
     }
 }
 

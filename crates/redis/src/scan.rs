@@ -67,7 +67,7 @@ impl Cursors {
 pub fn scan<'a>(cursors: &'a Cursors, database: Database, arguments: &[Bytes]) -> Parsed<'a> {
     let prefix = database.prefix()?;
     let ScanRequest { query, pattern, cursor, restarts } = parse(cursors, prefix, arguments)?;
-    Ok(Step::with_context(vec![Op::Get(query)], move |context, result| {
+    let step = Step::with_context(vec![Op::Get(query)], move |context, result| {
         let mut page = page(result);
         let account = context.kv.account();
         prefix.strip_all(&mut page.entries);
@@ -79,7 +79,8 @@ pub fn scan<'a>(cursors: &'a Cursors, database: Database, arguments: &[Bytes]) -
             Ok(keys) => Frame::Array(vec![Frame::text(next.to_string()), keys]),
             Err(error) => error,
         }
-    }))
+    });
+    Ok(prefix.confine(step))
 }
 
 /// `RANDOMKEY`. The member must have passed a read barrier, so that the stale read here sees every
@@ -89,7 +90,7 @@ pub async fn random_key(kv: &Session<'_>, database: Database) -> Result<Frame, E
         Ok(prefix) => prefix,
         Err(error) => return Ok(error),
     };
-    let key = kv.random_key(KeyRange::Prefix(prefix.key(b"").into()), Consistency::Stale).await?.value;
+    let key = kv.random_key(&prefix.ranges(), Consistency::Stale).await?.value;
     Ok(key.map_or(Frame::Nil, |key| Frame::Bulk(prefix.strip(&key))))
 }
 

@@ -69,7 +69,7 @@ impl Transaction {
         let manages_cache = self.commands().any(|(_, command, _)| command.manages_script_cache());
         let run = move |context: &mut CommandContext<'_, '_>| match context.txn.run(self.watch_block()) {
             Ok(watch) if watch.succeeded => {
-                context.atomically(|context| run_all(context, &self.queue.commands)).unwrap_or_else(abort)
+                run_all(context, &self.queue.commands).inspect_err(|_| context.txn.abort()).unwrap_or_else(abort)
             }
             Ok(_) => Frame::NilArray,
             Err(error) => error_reply(error.into()),

@@ -1,6 +1,10 @@
 //! Tests Redis databases, which are key prefixes, and the protection against flushing all keys.
 
+use redis::Commands;
+
+use super::start_redis_server;
 use crate::redis_port::{connect, pipeline, query, start, start_with_flags};
+use crate::requirements::require_program;
 
 /// Sends commands on one connection, and compares their replies.
 fn check(port: u16, steps: &[(&str, &str)]) {
@@ -19,7 +23,7 @@ fn databases_keep_their_keys_apart() {
     check(
         ports[0],
         &[
-            ("KEYS *", "[k redis/db1/k redis/db10/k redis/db10/l]"),
+            ("KEYS *", "[k]"),
             ("SELECT 1", "OK"),
             ("KEYS *", "[k]"),
             ("SCAN 0", "[0 [k]]"),
@@ -37,6 +41,63 @@ fn databases_keep_their_keys_apart() {
             ("GET k", "zero!"),
         ],
     );
+}
+
+/// Two applications share a server, and the one in database 0 lists and deletes its keys.
+fn clean_up_database_0(port: u16) {
+    let own = ["a", "redis/db1", "redis/db16/k", "redis/db2-notes", "redis/db20", "z"];
+    let mut connection = connect(port);
+    for database in 1..16 {
+        check(port, &[(&format!("SELECT {database}"), "OK"), ("MSET a 1 k 1", "OK")]);
+    }
+    check(port, &[("RANDOMKEY", "nil"), ("SCAN 0", "[0 []]"), ("KEYS redis/db2/*", "[]")]);
+    own.iter().for_each(|key| connection.set(key, 1).unwrap());
+
+    let sorted = |mut keys: Vec<String>| {
+        keys.sort();
+        keys
+    };
+    assert_eq!(sorted(connection.keys("*").unwrap()), own);
+    assert_eq!(sorted(connection.keys("redis/db2*").unwrap()), own[3..5]);
+    for count in [1, 2, 100] {
+        let (mut cursor, mut found) = (0_u64, Vec::new());
+        loop {
+            let keys: Vec<String>;
+            (cursor, keys) = redis::cmd("SCAN").arg(cursor).arg("COUNT").arg(count).query(&mut connection).unwrap();
+            found.extend(keys);
+            if cursor == 0 {
+                break;
+            }
+        }
+        assert_eq!(sorted(found), own, "COUNT {count}");
+    }
+    let mut random = Vec::from_iter((0..300).map(|_| query(&mut connection, "RANDOMKEY")));
+    random.sort();
+    random.dedup();
+    assert_eq!(random, own);
+    assert!(query(&mut connection, "INFO keyspace").contains("db0:keys=6,"));
+    check(
+        port,
+        &[
+            ("DBSIZE", "6"),
+            ("EVAL return{#redis.call('KEYS','*'),#redis.call('KEYS','r*'),redis.call('DBSIZE')} 0", "[6 4 6]"),
+            ("FLUSHDB", "OK"),
+            ("DBSIZE", "0"),
+        ],
+    );
+    for database in 1..16 {
+        check(port, &[(&format!("SELECT {database}"), "OK"), ("DBSIZE", "2")]);
+    }
+}
+
+#[test]
+fn database_0_leaves_the_other_databases_alone() {
+    let (_cluster, ports) = start_with_flags(1, &["--redis-allow-flush"]);
+    clean_up_database_0(ports[0]);
+    if require_program("redis-server") {
+        let (_redis, port) = start_redis_server();
+        clean_up_database_0(port);
+    }
 }
 
 #[test]
@@ -99,7 +160,10 @@ fn flushing_all_keys_needs_the_flag() {
     assert_eq!(replies[8], ":1");
 
     let (_cluster, ports) = start_with_flags(1, &["--redis-allow-flush"]);
-    assert_eq!(pipeline(ports[0], &["SET k v", "SELECT 1", "SET k v", "FLUSHALL", "SELECT 0", "DBSIZE"])[5], ":0");
+    assert_eq!(
+        pipeline(ports[0], &["SET k v", "SELECT 1", "SET k v", "FLUSHALL", "DBSIZE", "SELECT 0", "DBSIZE"])[4..],
+        [":0", "+OK", ":0"]
+    );
 }
 
 #[test]
@@ -111,5 +175,5 @@ fn info_reports_what_monitoring_reads() {
     assert_eq!(["tcp_port", "maxmemory", "cluster_enabled"].map(number), [ports[0].into(), 8 << 20, 0]);
     assert!(number("total_commands_processed") >= 4 && number("used_memory") > 0 && number("uptime_in_seconds") < 600);
     let databases = ["db0", "db1", "db7"].map(|name| info.get::<String>(name).unwrap_or_default());
-    assert_eq!(databases, ["keys=3,expires=2,avg_ttl=0", "", "keys=2,expires=1,avg_ttl=0"]);
+    assert_eq!(databases, ["keys=1,expires=1,avg_ttl=0", "", "keys=2,expires=1,avg_ttl=0"]);
 }

@@ -1,6 +1,7 @@
 //! Tests the Redis protocol with raw sockets, the Redis tools and client libraries.
 
 mod databases;
+mod inline;
 mod limits;
 mod scripts;
 pub mod sentinel;
@@ -453,6 +454,67 @@ fn mixed_pipeline_shares_commits_in_order() {
     assert!(entries < ROUNDS as u64 / 2, "{entries} entries for {ROUNDS} rounds");
 }
 
+/// A worker polls for a lock that another worker holds.
+#[test]
+fn writes_that_change_nothing_need_no_log_entry() {
+    let (cluster, ports) = start(1);
+    let applied = || cluster.nodes[0].status().unwrap()["applied"].as_u64().unwrap();
+    check(ports[0], &[("SET lock one", "+OK")]);
+    let before = applied();
+    let steps = [
+        ("SET lock two NX PX 30000", "$-1"),
+        ("SETNX lock two", ":0"),
+        ("MSETNX none 1 lock two", ":0"),
+        ("SET none 1 XX", "$-1"),
+        ("STRLEN lock", ":3"),
+        ("DEL none other", ":0"),
+        ("GETDEL none", "$-1"),
+        ("EXPIRE none 10", ":0"),
+        ("PERSIST lock", ":0"),
+        ("EVAL return(redis.call('DEL','none')) 0", ":0"),
+    ];
+    for _ in 0..10 {
+        check(ports[0], &steps);
+        steps.iter().for_each(|step| check(ports[0], &[*step]));
+        let lines = ["MULTI", "SET lock two NX GET", "DEL none", "EXEC"];
+        let mut connection = connect(ports[0]);
+        assert_eq!(lines.map(|line| query(&mut connection, line))[3], "[one 0]");
+    }
+    // The member may write a few entries of its own.
+    assert!(applied() - before < 10, "{} entries", applied() - before);
+
+    let replies = pipeline(ports[0], &["SETNX lock two", "DEL none", "DEL lock", "SETNX lock two", "SETNX lock 3"]);
+    assert_eq!(replies, [":0", ":0", ":1", ":1", ":0"]);
+}
+
+/// An operator tests the clients' passwords before `raftkv auth enable`.
+#[test]
+fn wrong_login_fails_while_authentication_is_off() {
+    let (cluster, ports) = start(1);
+    check(ports[0], &[("AUTH any", "+OK"), ("AUTH app any", "+OK")]);
+    let endpoint = format!("http://127.0.0.1:{}", cluster.nodes[0].port);
+    let password = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&password, "right").unwrap();
+    stdout_of(raftkv(&["user", "add", "app", "--endpoints", &endpoint, "--new-password-file"]).arg(password.path()));
+
+    let wrong = "-WRONGPASS invalid username-password pair or user is disabled.";
+    let steps = [
+        ("AUTH app wrong", wrong),
+        ("AUTH nobody right", wrong),
+        ("HELLO 2 AUTH app wrong", wrong),
+        ("SET k v", "+OK"),
+        ("AUTH app right", "+OK"),
+        ("HELLO 2 AUTH app right", "*14"),
+    ];
+    check(ports[0], &steps);
+    check(ports[0], &[("AUTH right", wrong)]);
+    if require_program("redis-server") {
+        let (_redis, port) = start_redis_server();
+        check(port, &[("ACL SETUSER app on >right +@all", "+OK")]);
+        check(port, &steps);
+    }
+}
+
 /// A full store accepts deletions, even next to a write that it rejects.
 #[test]
 fn full_store_accepts_deletions_in_a_pipeline() {
@@ -470,7 +532,7 @@ fn get_after_rejected_set_is_not_stale() {
     cluster.nodes[2].must_put("lock", "old");
     let too_much = fill_store(ports[2]);
     // The commit index is persisted with the next entry.
-    assert_eq!(pipeline(ports[2], &["DEL none"]), [":0"]);
+    assert_eq!(pipeline(ports[2], &["SET lock old"]), ["+OK"]);
     assert_eq!(cluster.nodes[2].stop(), Some(0));
     assert_eq!(pipeline(ports[0], &["DEL lock"]), [":1"]);
     cluster.nodes[..2].iter_mut().for_each(Node::kill);

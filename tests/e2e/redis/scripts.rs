@@ -41,6 +41,31 @@ fn script_sees_its_writes_and_fails_as_a_whole() {
     assert_eq!(query(&mut connect(ports[0]), "GET a"), "6");
 }
 
+/// Pipelined scripts run on one copy of the state, which must not keep the writes of a failed one.
+#[test]
+fn failed_script_leaves_no_trace_for_later_ones() {
+    let (_cluster, ports) = start(1);
+    let increment = "EVAL return(redis.call('INCR','a')) 0";
+    let too_large = "EVAL redis.call('INCR','a');return#('x'):rep(2^21) 0";
+    check(
+        ports[0],
+        &[
+            (increment, ":1"),
+            ("EVAL redis.call('SET','a',50);error('no') 0", "-ERR"),
+            (increment, ":2"),
+            (too_large, ":2097152"),
+            (increment, ":4"),
+            ("MULTI", "+OK"),
+            (increment, "+QUEUED"),
+            ("EVAL error('no') 0", "+QUEUED"),
+            ("EXEC", "-EXECABORT"),
+            (increment, ":5"),
+        ],
+    );
+    // The read after the blind deletion must not become a condition on the state before it.
+    check(ports[0], &[("EVAL redis.call('SET','a',2,'PXAT',1);return(redis.call('EXISTS','a')) 0", ":0")]);
+}
+
 /// Rate limiters from before `KEEPTTL` do this at each request.
 #[test]
 fn key_expires_although_its_ttl_is_written_back() {

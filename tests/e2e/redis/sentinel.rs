@@ -7,7 +7,9 @@ use std::net::TcpStream;
 use rustix::process::Signal;
 
 use crate::harness::*;
+use crate::pages::code_blocks;
 use crate::redis_port::start;
+use crate::requirements::require_node_module;
 
 /// A connection that shows replies as on the wire, with spaces for line breaks.
 struct Wire(TcpStream);
@@ -197,4 +199,34 @@ fn cut_off_leader_fails_checks_and_closes_clients() {
 
     followers.iter().for_each(|node| node.signal(Signal::CONT));
     wait_for("PONG", || Wire::send(port, "PING\r\nQUIT").rest().starts_with("+PONG").then_some(()));
+}
+
+/// A frozen leader stands for a machine that has lost power: its connections stay open.
+#[test]
+fn documented_ioredis_client_leaves_a_frozen_leader() {
+    if !require_node_module("ioredis") {
+        return;
+    }
+    let (mut cluster, mut ports) = start(3);
+    let leader = cluster.leader();
+    // The client asks the frozen member first.
+    ports.swap(0, leader);
+    let example = code_blocks("docs/redis.md", "js").remove(0);
+    let example = example.replace(r#"["kv1", "kv2", "kv3"]"#, &format!("{ports:?}"));
+    let example = example.replace("(host) => ({ host, port: 6379 })", r#"(port) => ({ host: "127.0.0.1", port })"#);
+    let program = format!(
+        r#"const Redis = require("ioredis");
+        {example}
+        client.on("error", (error) => console.error(error.message));
+        setTimeout(() => process.exit(1), {deadline_millis});
+        client.set("k", "before").then(async () => {{
+          process.kill({pid}, "SIGSTOP");
+          await client.set("k", "after");
+          console.log(await client.get("k"));
+          process.exit(0);
+        }});"#,
+        deadline_millis = DEADLINE.as_millis(),
+        pid = cluster.nodes[leader].pid().as_raw_nonzero(),
+    );
+    assert_eq!(stdout_of(command("node").args(["-e", &program])), "after\n");
 }

@@ -28,11 +28,17 @@ pub fn connect(port: u16) -> redis::Connection {
     connection
 }
 
+/// Returns lines as inline commands. It quotes the words that contain `'`, as Lua scripts do.
+pub fn inline(lines: &str) -> String {
+    let quote = |word: &str| if word.contains('\'') { format!("\"{word}\"") } else { word.to_owned() };
+    lines.lines().map(|line| Vec::from_iter(line.split(' ').map(quote)).join(" ") + "\r\n").collect()
+}
+
 /// Sends inline commands in one write, and returns one line of reply per command.
 pub fn pipeline(port: u16, commands: &[&str]) -> Vec<String> {
     let mut socket = TcpStream::connect(("127.0.0.1", port)).unwrap();
     socket.set_read_timeout(Some(DEADLINE)).unwrap();
-    socket.write_all((commands.join("\r\n") + "\r\n").as_bytes()).unwrap();
+    socket.write_all(inline(&commands.join("\r\n")).as_bytes()).unwrap();
     BufReader::new(socket).lines().take(commands.len()).map(Result::unwrap).collect()
 }
 

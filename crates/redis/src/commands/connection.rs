@@ -30,8 +30,7 @@ async fn log_in(api: &Api, client: &mut ClientState, user: &[u8], password: &[u8
     let credentials = Credentials::Password { user, password, last: &LastPassword::default() };
     client.caller.login = Some(Login::invalid());
     client.caller = api.session(&client.caller).log_in(credentials).await?;
-    // A wrong password yields an invalid login, which only this check reports.
-    match api.session(&client.caller).authorize(Requirement::User).await.map_err(Error::from) {
+    match api.session(&client.caller).check_login().await {
         Err(Error::Apply(ApplyError::Denied(Denial::InvalidCredentials))) => {
             Ok(ErrorCode::WrongPass.reply("invalid username-password pair or user is disabled."))
         }

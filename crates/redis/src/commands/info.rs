@@ -8,7 +8,7 @@ use raftkv_process::process_memory;
 use raftkv_store::{ApplyError, Error, KeyCount, KeyRange, Session};
 
 use crate::client::ClientState;
-use crate::database::PREFIXES;
+use crate::database::{PREFIXES, Prefix};
 
 /// The Redis version that clients see. They use it to choose their commands.
 pub const REDIS_VERSION: &str = "7.2.0";
@@ -80,16 +80,15 @@ pub fn stats(api: &Api) -> Fields {
 
 /// Returns the databases that have keys and that the caller may read.
 ///
-/// Every user sees database 0. If the user may not read all keys, or the member is loading a
+/// Every user sees database 0. If the user may not read all its keys, or the member is loading a
 /// snapshot, database 0 shows the counts in `public`. These are the totals that the member's status
 /// reveals anyway.
 pub fn keyspace(kv: &Session<'_>, public: KeyCount) -> Result<Fields, Error> {
     let mut fields = Vec::new();
-    for (name, prefix) in DATABASES.into_iter().zip(PREFIXES) {
-        let range = KeyRange::Prefix(prefix.as_bytes().into());
-        let KeyCount { keys, with_lease } = match kv.count_stale(&range).map_err(Error::from) {
-            Ok(count) => count.value,
-            Err(Error::Apply(ApplyError::Denied(_)) | Error::NotApplied(_)) if prefix.is_empty() => public,
+    for (name, prefix) in DATABASES.into_iter().zip(Prefix::all()) {
+        let KeyCount { keys, with_lease } = match count(kv, &prefix.ranges()) {
+            Ok(count) => count,
+            Err(Error::Apply(ApplyError::Denied(_)) | Error::NotApplied(_)) if name == DATABASES[0] => public,
             Err(Error::Apply(ApplyError::Denied(_)) | Error::NotApplied(_)) => continue,
             Err(error) => return Err(error),
         };
@@ -99,4 +98,14 @@ pub fn keyspace(kv: &Session<'_>, public: KeyCount) -> Result<Fields, Error> {
         }
     }
     Ok(fields)
+}
+
+fn count(kv: &Session<'_>, ranges: &[KeyRange<'_>]) -> Result<KeyCount, Error> {
+    let mut total = KeyCount::default();
+    for range in ranges {
+        let count = kv.count_stale(range)?.value;
+        total.keys += count.keys;
+        total.with_lease += count.with_lease;
+    }
+    Ok(total)
 }

@@ -302,8 +302,8 @@ const EXISTING: &str = "it has strings, counters, expiry, transactions, scripts,
 
 /// Looks up a command by its name, in any case.
 pub fn named(name: &[u8]) -> Option<&'static CommandSpec> {
-    let upper = name.to_ascii_uppercase();
-    COMMANDS.binary_search_by(|command| command.name.as_bytes().cmp(&upper)).ok().map(|index| &COMMANDS[index])
+    let upper = name.iter().map(u8::to_ascii_uppercase);
+    COMMANDS.binary_search_by(|command| command.name.bytes().cmp(upper.clone())).ok().map(|index| &COMMANDS[index])
 }
 
 /// Looks up a command and checks its number of arguments.
@@ -396,9 +396,11 @@ impl CommandSpec {
     pub fn step<'a>(&self, arguments: &'a [Bytes], database: Database) -> Parsed<'a> {
         let in_database = |parsed: Parsed<'a>| {
             let step = parsed.map_err(|error| self.add_name_to_error(error))?;
-            // `reset` returns database 0, which contains the keys of all other databases.
-            let database = if self.has(FlushesAll) { database.reset() } else { database };
-            if self.has(FlushesAll) || self.has(FlushesDatabase) {
+            if self.has(FlushesAll) {
+                // It includes database 0, which `reset` returns.
+                return database.reset().check_flush().map(|()| step);
+            }
+            if self.has(FlushesDatabase) {
                 database.check_flush()?;
             }
             Ok(database.prefix()?.step(step))

@@ -40,7 +40,8 @@ type CallBody = Box<dyn Fn(&mut CommandContext<'_, '_>) -> Frame + Send + Sync>;
 pub fn command_call(database: Database, command: &'static CommandSpec, arguments: &[Bytes]) -> ScriptCall {
     let arguments = arguments.to_vec();
     let run = move |context: &mut CommandContext<'_, '_>| {
-        let reply = context.execute(command, &arguments).unwrap_or_else(|error| error);
+        let reply = context.execute(command, &arguments).inspect_err(|_| context.txn.abort());
+        let reply = reply.unwrap_or_else(|error| error);
         context.txn.hold(reply.memory_bytes());
         reply
     };
@@ -97,18 +98,19 @@ pub struct CommandContext<'c, 't> {
 }
 
 impl CommandContext<'_, '_> {
-    /// Runs a command that [`commands::find`] has returned. A failed command changes nothing.
+    /// Runs a command that [`commands::find`] has returned. A failed command changes nothing, except
+    /// for a Lua script, after which the caller must [abort](TxnContext::abort).
     pub fn execute(&mut self, command: &CommandSpec, arguments: &[Bytes]) -> Result<Frame, Frame> {
         if let Some(kind) = command.optimistic(arguments) {
-            return self.atomically(|context| match kind {
-                Optimistic::Eval => eval::eval(context, arguments, eval::load, command.writes),
-                Optimistic::EvalSha => eval::eval(context, arguments, eval::find, command.writes),
-                Optimistic::Script => eval::script(context, arguments),
-                Optimistic::ExpireIf(unit) => builtins::expire_if(context, arguments, unit),
-                Optimistic::IncrByFloat => builtins::incrbyfloat(context, arguments),
-                Optimistic::Rename => builtins::rename(context, arguments),
-                Optimistic::RenameNx => builtins::renamenx(context, arguments),
-            });
+            return match kind {
+                Optimistic::Eval => eval::eval(self, arguments, eval::load, command.writes),
+                Optimistic::EvalSha => eval::eval(self, arguments, eval::find, command.writes),
+                Optimistic::Script => eval::script(self, arguments),
+                Optimistic::ExpireIf(unit) => builtins::expire_if(self, arguments, unit),
+                Optimistic::IncrByFloat => builtins::incrbyfloat(self, arguments),
+                Optimistic::Rename => self.atomically(|context| builtins::rename(context, arguments)),
+                Optimistic::RenameNx => self.atomically(|context| builtins::renamenx(context, arguments)),
+            };
         }
         let step = command.step(arguments, self.database)?;
         let result = self.txn.run(step.block).map_err(|error| error_reply(error.into()))?;
@@ -118,7 +120,7 @@ impl CommandContext<'_, '_> {
     }
 
     /// Runs `part`, and discards its writes if it fails.
-    pub fn atomically<T>(
+    fn atomically<T>(
         &mut self,
         part: impl FnOnce(&mut CommandContext<'_, '_>) -> Result<T, Frame>,
     ) -> Result<T, Frame> {

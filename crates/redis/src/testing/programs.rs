@@ -14,7 +14,6 @@ use raftkv_store::{Caller, Pipeline, PipelineError, Service};
 use crate::commands::COMMANDS;
 use crate::database::Database;
 use crate::outbox::{self, ReplyOutbox};
-use crate::resp::Frame;
 use crate::script::eval::to_lua;
 use crate::script::{CommandContext, Scripts};
 use crate::{ClientState, Cursors, Endpoint, RedisPort, Sentinel, pipeline};
@@ -35,15 +34,13 @@ pub async fn run_programs<T: Send + 'static>(
     let database = Database::new(false).select(database.to_string().as_bytes()).expect("the database exists");
     let scripts = Scripts::new(true, Budget::unlimited());
     let results = pipeline.run_scripts(count, move |txn, nth| {
-        let mut output = None;
-        let run = |context: &mut CommandContext<'_, '_>| {
-            let (done, keeps_writes) =
-                program(nth, &mut |line| to_lua(context.dispatch(&words(line), true).unwrap_or_else(|error| error)));
-            output = Some(done);
-            if keeps_writes { Ok(()) } else { Err(Frame::Nil) }
-        };
-        CommandContext { txn, database, scripts: &scripts }.atomically(run).ok();
-        output.expect("the program has run")
+        let mut context = CommandContext { txn, database, scripts: &scripts };
+        let (output, keeps_writes) =
+            program(nth, &mut |line| to_lua(context.dispatch(&words(line), true).unwrap_or_else(|error| error)));
+        if !keeps_writes {
+            txn.abort();
+        }
+        output
     });
     results.await
 }

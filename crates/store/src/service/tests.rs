@@ -76,12 +76,15 @@ fn race_with_catching_up_admits_no_stranger() {
 #[tokio::test(start_paused = true)]
 async fn reads_report_present_and_deleted_keys() {
     as_root(async |root| {
-        assert_eq!(root.random_key(KeyRange::ALL, crate::Consistency::Linearizable).await.unwrap().value, None);
+        assert_eq!(root.random_key(&[KeyRange::ALL], crate::Consistency::Linearizable).await.unwrap().value, None);
         root.put(b"a", b"1").await.unwrap();
         root.put(b"b", b"2").await.unwrap();
         let then = vec![Op::Delete { keys: KeyRange::One(b"a".into()), prev: false }];
         root.transact(vec![Block { then, ..Block::default() }], None).await.unwrap();
-        assert_eq!(root.random_key(KeyRange::ALL, crate::Consistency::Linearizable).await.unwrap().value.unwrap(), "b");
+        assert_eq!(
+            root.random_key(&[KeyRange::ALL], crate::Consistency::Linearizable).await.unwrap().value.unwrap(),
+            "b"
+        );
         assert_eq!(root.count_stale(&KeyRange::ALL).unwrap().value.keys, 1);
         assert_eq!(root.get(b"a", Some(2), Stale).await.unwrap().value.unwrap().value, "1");
         assert!(root.exists_or_existed(b"a").await.unwrap().value);

@@ -250,7 +250,7 @@ impl Redis {
     }
 
     pub fn send(&mut self, commands: &str) {
-        self.0.get_mut().write_all(format!("{commands}\r\n").as_bytes()).unwrap();
+        self.0.get_mut().write_all(crate::redis_port::inline(commands).as_bytes()).unwrap();
     }
 
     /// Returns the next line of a reply.

@@ -23,7 +23,7 @@ use crate::clocks::StoreInstant;
 use crate::command::{Command, PASSWORD_BYTES_MAX, Proof, TokenHash, is_valid_name};
 use crate::service::watch::Watchers;
 use crate::service::{AuditEvent, AuditOutcome, Caller, Consistency, Error, Login, Result, Session};
-use crate::state::{AuthError, Requirement, Token};
+use crate::state::{AuthError, Denial, Requirement, Token};
 use crate::state_machine::Store;
 
 /// The response to a wrong password waits this long.
@@ -167,6 +167,19 @@ impl Session<'_> {
             }
         };
         Ok(Caller { login: Some(login), ..self.caller.clone() })
+    }
+
+    /// Checks the caller's login, for a protocol in which a client logs in with a command.
+    ///
+    /// This rejects wrong credentials even while authentication is off, so that an operator can test
+    /// the clients first. Only a store without users accepts any credentials.
+    pub async fn check_login(&self) -> std::result::Result<(), Error> {
+        self.authorize(Requirement::User).await?;
+        let is_wrong = self.caller.identity().proof == Proof::Invalid;
+        if is_wrong && self.service.log.read_stale(|store| store.auth().users().next().is_some()) {
+            return Err(Error::Apply(Denial::InvalidCredentials.into()));
+        }
+        Ok(())
     }
 
     /// Verifies a password, and returns a new token for its user.

@@ -8,6 +8,7 @@
 //! lock/        locks and elections          shared_call.rs  one call for many requests
 //! backup.rs    a copy of the store          verdict.rs      cluster health
 //! undo.rs      takes a revision back
+//! no_op.rs     writes that change nothing
 //! erase.rs     snapshots on request, and deleted data in the files
 //! ```
 
@@ -18,6 +19,7 @@ pub mod leases;
 pub mod lists;
 pub mod lock;
 pub mod members;
+mod no_op;
 pub mod pipeline;
 pub mod reads;
 pub mod script;

@@ -8,6 +8,10 @@
 //! For example, `GET a, SET b, GET b, SET c, GET c` takes one commit. The envelope has the first
 //! four commands, and its commit is the barrier for the fifth.
 //!
+//! A write that [changes nothing](super::no_op) in the local state counts as a read, unless it
+//! follows another write. If it does change something after the read barrier, it becomes a write
+//! again.
+//!
 //! Only one envelope is in flight, so a retry after a leader change cannot reorder the writes.
 //!
 //! The store *defers* a command that exceeds the work limit of its envelope: that command and the
@@ -50,6 +54,8 @@ pub enum PipelineError {
 enum PendingOperation<'a> {
     Read(Vec<Block<'a>>),
     Write(Command<'a>),
+    /// A write that would have changed nothing when it was queued.
+    NoOp(Command<'a>),
     Done(Result<TxnResult, PipelineError>),
 }
 
@@ -66,6 +72,8 @@ struct Accepted<'a> {
 pub struct Pipeline<'a> {
     session: Session<'a>,
     queue: VecDeque<PendingOperation<'a>>,
+    /// Whether a write has been queued since the queue was empty. Later writes can share its commit.
+    has_write: bool,
     /// Whether a write has exceeded its work limit, so that the rest need long envelopes.
     is_long: bool,
     /// Whether a full disk has rejected a write, so that scripts run one by one.
@@ -88,6 +96,7 @@ impl<'a> Session<'a> {
         Pipeline {
             session: self,
             queue: VecDeque::new(),
+            has_write: false,
             is_long: false,
             is_disk_full: false,
             is_caught_up: false,
@@ -103,11 +112,17 @@ impl<'a> Pipeline<'a> {
 
     /// Queues an operation, which is a transaction.
     pub fn push(&mut self, operation: Vec<Block<'a>>) {
-        self.queue.push_back(match self.session.service.check_txn(&operation) {
+        self.has_write &= !self.queue.is_empty();
+        let pending = match self.session.service.check_txn(&operation) {
             Err(error) => PendingOperation::Done(Err(error.into())),
             Ok(()) if is_read_only(&operation) => PendingOperation::Read(operation),
-            Ok(()) => PendingOperation::Write(txn_command(operation)),
-        });
+            Ok(()) => {
+                let command = txn_command(operation);
+                self.has_write = self.has_write || self.session.result_if_no_op(&command).is_none();
+                if self.has_write { PendingOperation::Write(command) } else { PendingOperation::NoOp(command) }
+            }
+        };
+        self.queue.push_back(pending);
     }
 
     /// Returns whether no operation is queued.
@@ -117,23 +132,31 @@ impl<'a> Pipeline<'a> {
 
     /// Returns the result of the oldest operation, or `None` if none is left.
     pub async fn next(&mut self) -> Option<Result<TxnResult, PipelineError>> {
-        // The loop ends, because each iteration finishes a write, catches up, fails the pipeline or
-        // switches to long envelopes.
-        while self.will_write() {
-            self.run_batch().await;
-        }
-        Some(match (self.queue.pop_front()?, self.failure) {
-            (PendingOperation::Done(result), _) => result,
-            (_, Some(failure)) => Err(failure),
-            (PendingOperation::Read(txn), None) => {
-                let result = self.read(txn).await;
-                self.record(result)
+        loop {
+            // The loop ends, because each iteration finishes a write, catches up, fails the pipeline
+            // or switches to long envelopes.
+            while self.will_write() {
+                self.run_batch().await;
             }
-            (PendingOperation::Write(command), None) => unreachable!("no batch has run {command:?}"),
-        })
+            let result = match (self.queue.pop_front()?, self.failure) {
+                (PendingOperation::Done(result), _) => return Some(result),
+                (_, Some(failure)) => return Some(Err(failure)),
+                (PendingOperation::Read(txn), None) => self.read(txn).await,
+                (PendingOperation::NoOp(command), None) => {
+                    let Some(result) = self.confirm_no_op(&command).await.transpose() else {
+                        self.queue.push_front(PendingOperation::Write(command));
+                        self.discard_predictions();
+                        continue;
+                    };
+                    result
+                }
+                (PendingOperation::Write(command), None) => unreachable!("no batch has run {command:?}"),
+            };
+            return Some(self.record(result));
+        }
     }
 
-    /// Returns whether [`next`](Self::next) will propose a batch before it returns.
+    /// Returns whether [`next`](Self::next) expects to propose a batch before it returns.
     pub fn will_write(&self) -> bool {
         if self.failure.is_some() {
             return false;
@@ -142,7 +165,7 @@ impl<'a> Pipeline<'a> {
             Some(PendingOperation::Write(_)) => true,
             // Sending the read in the batch of a later write saves the round trip of a read
             // barrier.
-            Some(PendingOperation::Read(_)) => !self.is_caught_up && self.batch_len() > 0,
+            Some(PendingOperation::Read(_) | PendingOperation::NoOp(_)) => !self.is_caught_up && self.batch_len() > 0,
             Some(PendingOperation::Done(_)) | None => false,
         }
     }
@@ -248,6 +271,23 @@ impl<'a> Pipeline<'a> {
         Ok(self.session.read_stale(operation).await?.value)
     }
 
+    /// Returns the result of a write that still changes nothing after the read barrier.
+    async fn confirm_no_op(&mut self, command: &Command<'_>) -> Result<Option<TxnResult>, Error> {
+        self.catch_up().await?;
+        self.session.wait_for(Consistency::Stale).await?;
+        Ok(self.session.result_if_no_op(command))
+    }
+
+    /// Turns all predicted no-ops into writes, after one prediction was wrong. Otherwise each further
+    /// wrong one would take a commit of its own.
+    fn discard_predictions(&mut self) {
+        let to_write = |pending| match pending {
+            PendingOperation::NoOp(command) => PendingOperation::Write(command),
+            other => other,
+        };
+        self.queue = self.queue.drain(..).map(to_write).collect();
+    }
+
     /// Returns the number of operations up to the last write that fits into a batch.
     fn batch_len(&self) -> usize {
         let len_max = if self.is_long { LONG_BATCH_COMMANDS_MAX.get() } else { usize::MAX };
@@ -256,6 +296,7 @@ impl<'a> Pipeline<'a> {
         for (position, operation) in self.queue.iter().enumerate().take(len_max) {
             match operation {
                 PendingOperation::Read(txn) => bytes += size_bytes(txn),
+                PendingOperation::NoOp(command) => bytes += size_bytes(command),
                 PendingOperation::Write(command) => {
                     bytes += size_bytes(command);
                     if position > 0 && bytes > BATCH_BYTES_MAX.get() {
@@ -277,7 +318,7 @@ impl<'a> Pipeline<'a> {
         for position in 0..self.batch_len() {
             let command = match &self.queue[position] {
                 PendingOperation::Read(txn) => Command::Txn(txn.clone()),
-                PendingOperation::Write(command) => command.clone(),
+                PendingOperation::Write(command) | PendingOperation::NoOp(command) => command.clone(),
                 PendingOperation::Done(_) => continue,
             };
             match self.authorize_and_reserve(&command).await {
@@ -396,6 +437,49 @@ mod tests {
         assert_eq!(requests, 1);
     }
 
+    fn delete() -> Op<'static> {
+        Op::Delete { keys: KeyRange::One(b"k".into()), prev: false }
+    }
+
+    #[tokio::test]
+    async fn writes_that_change_nothing_share_a_barrier() {
+        let mut member = Member::start();
+        let mut barriers = 0;
+        let values = run(&mut member, vec![delete(), get(), delete()], |member, request| {
+            assert!(matches!(request, Request::Read { .. }), "{request:?}");
+            barriers += 1;
+            member.commit(request);
+        });
+        assert_eq!(values.await, [Ok(None); 3]);
+        assert_eq!(barriers, 1);
+    }
+
+    /// Another member has acknowledged the put, but this member applies it only at the barrier.
+    #[tokio::test]
+    async fn no_op_on_a_lagging_member_is_applied() {
+        let mut member = Member::start();
+        let mut requests = 0;
+        let values = run(&mut member, vec![get(), delete(), get(), delete()], |member, request| {
+            requests += 1;
+            if requests == 1 {
+                member.apply(2, Command::Put { key: b"k", value: b"a" });
+            }
+            member.commit(request);
+        });
+        assert_eq!(values.await, [Ok(Some(b'a')), Ok(None), Ok(None), Ok(None)]);
+        assert_eq!(requests, 2);
+    }
+
+    #[tokio::test]
+    async fn no_op_without_a_leader_is_not_applied() {
+        let mut member = Member::start();
+        let values = run(&mut member, vec![delete(), delete()], |_, request| match request {
+            Request::Read { reply } => reply.send(Err(Rejection::NoLeader)).unwrap(),
+            other => panic!("{other:?}"),
+        });
+        assert_eq!(values.await, [Err(Error::NotApplied(Rejection::NoLeader).into()); 2]);
+    }
+
     fn full_disk(member: &Member, request: Request<crate::state::Results>) {
         match request {
             Request::Write { command, reply, .. } if Envelope::decode(&command).unwrap().space() == Space::Takes => {
@@ -409,8 +493,7 @@ mod tests {
     async fn full_disk_serves_reads_and_deletions() {
         let mut member = Member::start();
         member.apply(2, Command::Put { key: b"k", value: b"old" });
-        let delete = Op::Delete { keys: KeyRange::One(b"k".into()), prev: false };
-        let ops = vec![get(), put(b"a"), get(), delete, get(), put(b"b"), get()];
+        let ops = vec![get(), put(b"a"), get(), delete(), get(), put(b"b"), get()];
         let values = run(&mut member, ops, full_disk);
         let old = Ok(Some(b'o'));
         let full = Err(Error::NotApplied(Rejection::DiskFull { member: MemberId(1) }).into());
@@ -422,8 +505,8 @@ mod tests {
         let mut member = Member::start();
         let service = member.service.clone();
         let caller = caller();
-        let delete = Op::Delete { keys: KeyRange::One(b"k".into()), prev: false };
-        let ops = [delete, put(b"a"), get()];
+        member.apply(2, Command::Put { key: b"k", value: b"old" });
+        let ops = [delete(), put(b"a"), get()];
         let mut pipeline = service.session(&caller).pipeline();
         let scripts = pipeline.run_scripts(3, move |txn, nth| {
             txn.run(Block { then: vec![ops[nth].clone()], ..Block::default() }).is_ok()

@@ -79,18 +79,24 @@ impl Session<'_> {
         .await
     }
 
-    /// Returns a uniformly random key of a range, or `None` if the range is empty.
-    pub async fn random_key(&self, keys: KeyRange<'static>, consistency: Consistency) -> Result<Option<Bytes>> {
+    /// Returns a uniformly random key of some disjoint ranges, or `None` if they are empty.
+    pub async fn random_key(&self, ranges: &[KeyRange<'_>], consistency: Consistency) -> Result<Option<Bytes>> {
         self.wait_for(consistency).await?;
         let random = getrandom::u64().expect("the system provides random numbers");
         self.read_local(|state| {
-            let state = state.require(Requirement::Read(&keys))?;
-            let count = state.count(&keys).keys as u64;
-            if count == 0 {
-                return Ok(None);
+            let count = |keys| state.require(Requirement::Read(keys)).map(|state| state.count(keys).keys);
+            let counts = ranges.iter().map(count).collect::<std::result::Result<Vec<_>, _>>()?;
+            let Some(mut position) = (random as usize).checked_rem(counts.iter().sum()) else { return Ok(None) };
+            for (keys, count) in ranges.iter().zip(counts) {
+                if position < count {
+                    return Ok(state
+                        .require(Requirement::Read(keys))?
+                        .key_at(keys, position)
+                        .map(Bytes::copy_from_slice));
+                }
+                position -= count;
             }
-            let position = (random % count) as usize;
-            Ok(state.key_at(&keys, position).map(Bytes::copy_from_slice))
+            unreachable!("the position is {position} keys beyond the ranges")
         })
     }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use raftkv_base::rare_paths::Threshold;
 use tokio::time::Instant;
 
-use super::context::{RunLimits, ScriptEffects, TxnContext};
+use super::context::{RunEnd, RunLimits, ScriptEffects, TxnContext};
 use crate::service::{Caller, Service};
 use crate::state::State;
 
@@ -33,7 +33,8 @@ pub(super) struct Submission {
 /// Runs the scripts of several connections on a copy of the state. This blocks the thread.
 ///
 /// Returns one list of effects per submission, until the batch is full. A list ends early at a
-/// script that needs higher limits, or when the batch is full.
+/// script that needs higher limits, or when the batch is full. A script whose writes are discarded
+/// also ends the batch, because the state still has those writes.
 pub(super) fn run(
     service: &Service,
     mut state: State,
@@ -49,21 +50,24 @@ pub(super) fn run(
     let is_full = |bytes| !limits.is_fast || bytes >= BYTES_MAX.get() || started.elapsed() >= TIME_MAX;
 
     let mut batch = Vec::new();
+    let mut has_ended = false;
     for Submission { caller, body, scripts } in submissions {
         let mut effects = Vec::new();
         for nth in scripts.clone() {
-            let mut context = TxnContext::new(service.session(caller), &state, base_revision, limits);
+            let mut context = TxnContext::new(service.session(caller), &mut state, base_revision, limits);
             body(&mut context, nth);
-            let Some((after, done)) = context.finish() else { break };
-            state = after;
-            bytes += done.size_bytes();
+            let RunEnd { effects: done, has_discarded_writes } = context.finish();
+            bytes += done.as_ref().map_or(0, ScriptEffects::size_bytes);
+            // The history of the copy holds the values that the batch has replaced.
+            has_ended = has_discarded_writes || is_full(bytes + state.history_memory_bytes() as usize);
+            let Some(done) = done else { break };
             effects.push(done);
-            if is_full(bytes) {
+            if has_ended {
                 break;
             }
         }
         batch.push(effects);
-        if is_full(bytes) {
+        if has_ended {
             break;
         }
     }

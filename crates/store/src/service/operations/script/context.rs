@@ -62,13 +62,14 @@ impl ScriptEffects {
 #[derive(Debug)]
 pub struct TxnContext<'a> {
     session: Session<'a>,
-    /// The state before this script. The conditions refer to it.
-    before: &'a State,
     /// The committed revision on which the batch runs. Higher revisions are uncommitted writes of
-    /// earlier scripts in the batch.
+    /// the batch.
     base_revision: u64,
-    /// The state with the writes of this script so far.
-    state: State,
+    /// The batch's copy of the state. Scripts change it in place, because a copy for each script
+    /// would also copy the tree nodes above each key that it writes.
+    state: &'a mut State,
+    /// The revision of `state` before this script.
+    start_revision: u64,
     /// The store's time at the start of the script.
     time: StoreTime,
     effects: ScriptEffects,
@@ -78,18 +79,27 @@ pub struct TxnContext<'a> {
     work_limit: WorkLimit,
     started: Instant,
     needs_higher_limits: bool,
+    is_aborted: bool,
+}
+
+/// How a run has ended.
+pub(super) struct RunEnd {
+    /// `None` if the script must run again with higher limits.
+    pub effects: Option<ScriptEffects>,
+    /// Whether the state has writes that will not be committed, so that no other script may use it.
+    pub has_discarded_writes: bool,
 }
 
 impl<'a> TxnContext<'a> {
-    pub(super) fn new(session: Session<'a>, before: &'a State, base_revision: u64, limits: RunLimits) -> Self {
-        let log_time = before.log_time().advance_to(session.service.log.now());
+    pub(super) fn new(session: Session<'a>, state: &'a mut State, base_revision: u64, limits: RunLimits) -> Self {
+        let log_time = state.log_time().advance_to(session.service.log.now());
         let visits_max = VISITS_PER_OPERATION * limits.operations;
         TxnContext {
             session,
-            before,
             base_revision,
-            state: before.without_history(),
-            time: before.time_at(log_time),
+            start_revision: state.revision(),
+            time: state.time_at(log_time),
+            state,
             effects: ScriptEffects { script: Script { log_time, ..Script::default() }, ..ScriptEffects::default() },
             read_keys: BTreeSet::new(),
             read_ranges: Vec::new(),
@@ -97,16 +107,24 @@ impl<'a> TxnContext<'a> {
             work_limit: WorkLimit::new(Cost { keys: visits_max, bytes: limits.memory_bytes }),
             started: Instant::now(),
             needs_higher_limits: false,
+            is_aborted: false,
         }
     }
 
-    /// Returns the state after the script and its effects, or `None` if it must run again with
-    /// higher limits.
-    pub(super) fn finish(self) -> Option<(State, ScriptEffects)> {
-        if self.needs_higher_limits && self.limits.is_fast {
-            return None;
+    pub(super) fn finish(mut self) -> RunEnd {
+        let has_changes = self.state.revision() != self.start_revision;
+        let writes = &mut self.effects.script.block.then;
+        // Deleting a missing key is a read. Any other write is needed even if it has changed nothing
+        // here, because no condition guards its keys.
+        let deletes_one_key = |op: &Op<'_>| matches!(op, Op::Delete { keys: KeyRange::One(_), .. });
+        if self.is_aborted || (!has_changes && writes.iter().all(deletes_one_key)) {
+            writes.clear();
         }
-        Some((self.state, self.effects))
+        let runs_again = self.needs_higher_limits && self.limits.is_fast;
+        RunEnd {
+            effects: (!runs_again).then_some(self.effects),
+            has_discarded_writes: has_changes && (runs_again || self.is_aborted),
+        }
     }
 
     /// Returns the session of the script's caller.
@@ -116,7 +134,7 @@ impl<'a> TxnContext<'a> {
 
     /// Returns the user of the caller's current login. It is empty while authentication is off.
     pub fn user(&self) -> &'a str {
-        if self.before.auth().is_enabled() { self.session.caller.user().unwrap_or_default() } else { "" }
+        if self.state.auth().is_enabled() { self.session.caller.user().unwrap_or_default() } else { "" }
     }
 
     /// Returns the store's time at the start of the script. All its TTLs refer to this moment, so a
@@ -128,7 +146,7 @@ impl<'a> TxnContext<'a> {
 
     /// Returns the store's time now.
     pub fn current_time(&self) -> StoreTime {
-        self.before.time_at(self.session.service.log.now())
+        self.state.time_at(self.session.service.log.now())
     }
 
     /// Returns how much longer the script may run. The script must enforce this.
@@ -157,14 +175,19 @@ impl<'a> TxnContext<'a> {
         self.needs_higher_limits = true;
     }
 
+    /// Discards all writes of the script when it ends. Its reads remain conditions of the commit.
+    pub fn abort(&mut self) {
+        self.is_aborted = true;
+    }
+
     /// Runs `part`, and discards its writes if it fails. Its reads remain conditions of the commit,
     /// because the failure depends on them.
     pub fn atomically<T, E>(&mut self, part: impl FnOnce(&mut Self) -> Result<T, E>) -> Result<T, E> {
-        let state = self.state.without_history();
+        let state = self.state.clone();
         let writes = self.effects.script.block.then.len();
         let result = part(self);
         if result.is_err() {
-            self.state = state;
+            *self.state = state;
             self.effects.script.block.then.truncate(writes);
         }
         result
@@ -192,19 +215,24 @@ impl<'a> TxnContext<'a> {
         self.authorize(Requirement::Txn(txn))?;
         // This only checks the quota. The commit reserves the space.
         service.quota.reserve(&service.log, &command)?;
-        if self.before.alarm().is_some() && command.space() == Space::Takes {
+        if self.state.alarm().is_some() && command.space() == Space::Takes {
             return Err(ApplyError::NoSpace.into());
         }
 
         for compare in &block.when {
             self.record_read(&compare.keys)?;
         }
-        for op in block.ops() {
-            if !is_blind_write(op)
-                && let Some(keys) = op.keys()
-            {
-                self.record_read(&keys)?;
+        // A script can have only a few conditions on ranges, so the ranges of a block share one.
+        let mut ranges: Option<KeyRange<'_>> = None;
+        for keys in block.ops().filter(|op| !is_blind_write(op)).filter_map(Op::keys) {
+            match (keys, &ranges) {
+                (key @ KeyRange::One(_), _) => self.record_read(&key)?,
+                (range, None) => ranges = Some(range),
+                (range, Some(earlier)) => ranges = Some(enclosing(earlier, &range)),
             }
+        }
+        if let Some(ranges) = ranges {
+            self.record_read(&ranges)?;
         }
 
         let writes = || block.ops().filter(|op| op.is_write());
@@ -227,7 +255,7 @@ impl<'a> TxnContext<'a> {
     }
 
     fn authorize(&self, requirement: Requirement<'_>) -> Result<(), Error> {
-        Ok(self.session.authorize_in(self.before, requirement)?)
+        Ok(self.session.authorize_in(self.state, requirement)?)
     }
 
     /// Adds the conditions that make the commit fail if `keys` change in the meantime.
@@ -236,7 +264,6 @@ impl<'a> TxnContext<'a> {
         if let KeyRange::One(key) = keys {
             return self.record_key(key);
         }
-        let before = self.before;
         let keys = keys.to_static();
         if self.read_ranges.contains(&keys) {
             return Ok(());
@@ -247,7 +274,8 @@ impl<'a> TxnContext<'a> {
         // A condition on each existing key detects changes and deletions. The condition on the
         // range below detects new keys.
         let work_limit = WorkLimit::new(Cost { keys: self.limits.operations, bytes: 0 });
-        for found in before.range_at(&keys, before.revision(), &work_limit) {
+        let state = self.state.without_history();
+        for found in state.range_at(&keys, state.revision(), &work_limit) {
             let (key, _) = found.map_err(|_| Error::TxnTooLarge)?;
             self.record_key(key)?;
         }
@@ -258,16 +286,16 @@ impl<'a> TxnContext<'a> {
     }
 
     fn record_key(&mut self, key: &[u8]) -> Result<(), Error> {
-        let revision = self.before.mod_revision(key);
-        // An invalid key is always missing. A key that the batch has written needs no condition,
-        // because the script is applied only directly after that write.
+        let revision = self.state.last_change(key);
+        // An invalid key is always missing. A key that the batch has written or deleted needs no
+        // condition, because the script is applied only directly after that write.
         if check_key(key).is_err() || revision > self.base_revision || self.read_keys.contains(key) {
             return Ok(());
         }
         let keys = KeyRange::One(owned(key));
         self.add_condition(Compare { keys, relation: Relation::Equal, operand: Operand::ModRevision(revision) })?;
         self.read_keys.insert(key.to_vec());
-        self.effects.has_read_overdue_key |= self.before.is_overdue(key, self.time.clock);
+        self.effects.has_read_overdue_key |= self.state.is_overdue(key, self.time.clock);
         Ok(())
     }
 
@@ -278,6 +306,12 @@ impl<'a> TxnContext<'a> {
         self.effects.script.block.when.push(condition);
         Ok(())
     }
+}
+
+/// Returns the smallest range that contains both.
+fn enclosing(one: &KeyRange<'_>, other: &KeyRange<'_>) -> KeyRange<'static> {
+    let end = one.end().zip(other.end()).map(|(one, other)| one.max(other));
+    KeyRange::between(one.start().min(other.start()).to_vec(), end)
 }
 
 /// Returns whether an operation is a write whose effect does not depend on the keys before it.

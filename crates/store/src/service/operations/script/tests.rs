@@ -147,6 +147,7 @@ async fn unknown_retry_affects_only_the_retried_script() {
     raftkv_base::blocking::in_place();
     let mut member = Member::start();
     let service = member.service.clone();
+    member.apply(2, Command::Put { key: b"a", value: b"v" });
     let deletes = run_as(&service, "", 1, |context, _| {
         let then = vec![Op::Delete { keys: KeyRange::One(b"a".into()), prev: false }];
         context.run(Block { then, ..Block::default() }).unwrap();
