@@ -13,7 +13,7 @@ from typing import NamedTuple
 from support.members import Failed
 
 from . import pages
-from .measurements import redis
+from .measurements import redis, redis_cost
 from .measurements.disk import OVERWRITES
 from .measurements.large_store import PEAK_DATA_BYTES
 
@@ -114,6 +114,9 @@ TABLES = {
         Row("Requests per second to an API server", "kubernetes", "rate", RATE),
     ],
     "redis": [redis_row(mix, millis) for millis in redis.SYNC_MILLIS for mix in ("SET", "MULTI", "EVALSHA")],
+    "redis-cost": [
+        Row(title, "redis-cost", f"{key}-cpu", COST, "µs", other="Redis") for key, title in redis_cost.TITLES.items()
+    ],
     "operations": [
         Row("Failover after `kill -9` of the leader", "failover", "SIGKILL", TIME, "ms"),
         Row("Failover when the leader freezes", "failover", "SIGSTOP", TIME, "ms", is_in_readme=True),

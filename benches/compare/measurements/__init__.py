@@ -14,6 +14,7 @@ from . import (
     peer_bytes,
     reads_and_writes,
     redis,
+    redis_cost,
     saturation,
     slow_faults,
 )
@@ -33,6 +34,7 @@ PUBLISHED = {
     "distance": kubernetes.distance,
     "kubernetes": kubernetes.kubernetes,
     "redis": redis.redis_mixes,
+    "redis-cost": redis_cost.redis_cost,
     "memory": large_store.memory,
     "failover": availability.failover,
     "start": availability.start,
