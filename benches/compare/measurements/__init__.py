@@ -8,6 +8,7 @@ from . import (
     availability,
     catch_up,
     disk,
+    files,
     kubernetes,
     large_store,
     overhead,
@@ -49,6 +50,7 @@ PUBLISHED = {
 }
 # These only print their results.
 ON_REQUEST = {
+    "files": files.push_and_watch,
     "growth": large_store.growth,
     "light": overhead.light,
     "overload": availability.overload,
