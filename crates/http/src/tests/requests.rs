@@ -391,5 +391,5 @@ async fn options_request_checks_the_health() {
         }
     }
     server.mode.send_replace(Mode::Apply);
-    assert_eq!(check("/status").await, 405, "it needs credentials");
+    assert_eq!(check("/status").await, 401, "it needs credentials");
 }
