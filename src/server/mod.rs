@@ -38,6 +38,7 @@ use self::certificates::Reloader;
 pub use self::error::Error;
 pub(crate) use self::memory::allocator;
 use self::parts::Parts;
+use self::setup::Opened;
 use self::supervisor::Supervisor;
 
 /// The backoff between readiness checks. Each check sends a request to the leader, and a learner
@@ -81,15 +82,15 @@ impl Server {
             // The log: a raft node with its WAL and its transport. It reads writes from the propose
             // channel, and sends each committed one into the commit channel, to the store. `start`
             // creates both channels, in crates/log/src/wiring.rs.
-            let (log, ports, advertised) = setup.open().await?;
+            let Opened { log, store_dir, pending_auth, ports, advertised } = setup.open().await?;
             let log = log.start()?;
 
             // The store: it changes only through the commit channel. Its service serves reads, and
             // sends writes into the propose channel, through the handle.
-            let store = setup.start_store(log.handle());
+            let store = setup.start_store(log.handle(), pending_auth);
 
             // The backups: the leader copies the store and its changes to the target.
-            let backups = setup.start_backups(&store)?;
+            let backups = setup.start_backups(&store, store_dir)?;
 
             // The ports: each front end translates HTTP, etcd or Redis into calls on the service.
             let (clients, member) = setup.serve_clients(ports, advertised, store)?;

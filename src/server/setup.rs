@@ -1,11 +1,10 @@
 //! The steps of [`Server::start`](super::Server::start), in their order.
 
 use std::path::PathBuf;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Instant;
 
 use futures_util::FutureExt;
-use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use raftkv_backup as backup;
 use raftkv_base::blocking;
@@ -51,13 +50,24 @@ pub struct Setup {
     certificates: Reloader,
     tls: Tls,
     raft_runtime: runtime::Handle,
-    /// The directory of the log and the snapshots, which [`Setup::open`] finds. With `raftkv etcd`,
-    /// it is below the data directory, and may be on another disk.
-    store_dir: OnceLock<PathBuf>,
-    /// Writes the server's own files in that directory.
-    files: OnceLock<ApplicationFiles>,
-    /// What [`Setup::open`] has left for [`Setup::start_store`] to do.
-    pending_auth: Mutex<Option<PendingAuth>>,
+}
+
+/// What [`Setup::open`] leaves for the later steps.
+pub struct Opened {
+    pub log: Prepared<Store>,
+    pub store_dir: StoreDirectory,
+    /// Set if the store must still enable authentication.
+    pub pending_auth: Option<PendingAuth>,
+    pub ports: Ports,
+    pub advertised: Advertised,
+}
+
+/// The directory of the log and the snapshots. With `raftkv etcd`, it is below the data directory,
+/// and may be on another disk.
+pub struct StoreDirectory {
+    path: PathBuf,
+    /// Writes the server's own files in it.
+    files: ApplicationFiles,
 }
 
 impl Setup {
@@ -74,25 +84,11 @@ impl Setup {
         if tls.secures(Port::Client) || tls.secures(Port::Peer) {
             tokio::spawn(certificates.clone().keep_current());
         }
-        let store_dir = OnceLock::new();
-        Ok(Setup {
-            config,
-            started,
-            shares,
-            meter,
-            metrics,
-            backup_metrics,
-            certificates,
-            tls,
-            raft_runtime,
-            store_dir,
-            files: OnceLock::new(),
-            pending_auth: Mutex::default(),
-        })
+        Ok(Setup { config, started, shares, meter, metrics, backup_metrics, certificates, tls, raft_runtime })
     }
 
     /// Opens the data directory, and binds all ports. An empty member waits here for its cluster.
-    pub async fn open(&self) -> Result<(Prepared<Store>, Ports, Advertised), Error> {
+    pub async fn open(&self) -> Result<Opened, Error> {
         let Setup { config, tls, .. } = self;
         let mut options = self.log_options();
         if config.temporary {
@@ -104,6 +100,7 @@ impl Setup {
         }
 
         let directory = self.prepare_data_dir(&mut options, &mut ports).await?;
+        let store_path = options.data_dir.clone();
         let protections = ports.try_during(READING, Protections::check(config, &options.data_dir, tls)).await?;
 
         let _naming_task = tls.secures(Port::Client).then(|| self.name_local_hosts());
@@ -115,15 +112,15 @@ impl Setup {
         let opening = self.raft_runtime.spawn(opening);
         let mut log =
             ports.try_during("opening the WAL or waiting for the cluster", blocking::finished(opening)).await?;
-        self.files.get_or_init(|| log.files());
-        *self.pending_auth.lock() = ports.try_during(WRITING, protections.record(&mut log)).await?;
+        let store_dir = StoreDirectory { path: store_path, files: log.files() };
+        let pending_auth = ports.try_during(WRITING, protections.record(&mut log)).await?;
         ports.try_during(WRITING, blocking::run(move || directory.record_store())).await?;
         let ports = ports.finish(log.own_urls()).await?;
 
         let advertised = Advertised::new(config, log.id(), log.own_urls(), &ports).map_err(Error::Runtime)?;
         advertised.describe(&mut log);
         self.certificates.add_hosts(advertised.hosts.clone()).await?;
-        Ok((log, ports, advertised))
+        Ok(Opened { log, store_dir, pending_auth, ports, advertised })
     }
 
     /// Adds the hosts in `--cluster` that lead to this machine to the derived certificate. A client can
@@ -159,15 +156,13 @@ impl Setup {
         }
         let checked = directory.clone();
         options.data_dir = ports.try_during(WRITING, blocking::run(move || checked.prepare())).await?;
-        self.store_dir.get_or_init(|| options.data_dir.clone());
         Ok(directory)
     }
 
     /// Starts the store's service with its background work, such as expiring leases.
-    pub fn start_store(&self, log: Handle<Store>) -> Service {
+    pub fn start_store(&self, log: Handle<Store>, pending_auth: Option<PendingAuth>) -> Service {
         let Setup { config, shares, .. } = self;
         tokio::spawn(settings::log_changes(log.watch_settings()));
-        let pending_auth = self.pending_auth.lock().take();
         let auth = AuthOptions {
             enable: match pending_auth {
                 Some(_) => EnableAuth::InExistingStore,
@@ -200,15 +195,14 @@ impl Setup {
     }
 
     /// Starts the backup schedule, if there is one.
-    pub fn start_backups(&self, store: &Service) -> Result<StopBackups, Error> {
+    pub fn start_backups(&self, store: &Service, store_dir: StoreDirectory) -> Result<StopBackups, Error> {
         let Some(schedule) = self.config.backups.schedule().map_err(Error::Usage)? else {
             tokio::spawn(backup::run_without_schedule(store.backup_source()));
             return Ok(async {}.boxed());
         };
         let mut options = self.log_options();
-        options.data_dir = self.store_dir.get().expect("the log is open").clone();
-        let files = self.files.get().expect("the log is open").clone();
-        backup_mount::track(&schedule, &options.data_dir, files).map_err(Error::Secured)?;
+        options.data_dir = store_dir.path;
+        backup_mount::track(&schedule, &options.data_dir, store_dir.files).map_err(Error::Secured)?;
         let stop = schedule.start(store.backup_source(), options.disk_usage(), self.backup_metrics.clone());
         Ok(stop.map_err(Error::Runtime)?.boxed())
     }
