@@ -394,6 +394,34 @@ fn corrupt_newest_backup_names_the_one_before() {
     assert!(must_run(&["restore", &older, "--data-dir", text(&restored)]).starts_with("1 key and"));
 }
 
+/// The commands read a decrypted copy, whose temporary path means nothing to the operator.
+#[test]
+fn corrupt_encrypted_backup_is_named_in_error() {
+    if !crate::requirements::require_program("age") {
+        return;
+    }
+    let cluster = Cluster::start(1);
+    let [plain, encrypted, key, new] = ["plain", "encrypted", "key", "new"].map(|name| cluster.root.path().join(name));
+    let age = |program: &str, args: &[&str]| {
+        assert!(std::process::Command::new(program).args(args).output().unwrap().status.success());
+    };
+    age("age-keygen", &["-o", text(&key)]);
+    must_run(&["backup", text(&plain), "--endpoints", &cluster.nodes[0].endpoint()]);
+    let intact = fs::read(&plain).unwrap();
+
+    // The corruption is first in the header, and then in the data.
+    for offset in [30, intact.len() - 30] {
+        let mut content = intact.clone();
+        content[offset] ^= 1;
+        fs::write(&plain, content).unwrap();
+        age("age", &["-e", "-i", text(&key), "-o", text(&encrypted), text(&plain)]);
+        for command in [&["restore", "--data-dir", text(&new)][..], &["export", "--from"]] {
+            let (code, _, why) = run(&[command, &[text(&encrypted), "--identity", text(&key)]].concat());
+            assert!(code != Some(0) && why.contains(&format!("{} is corrupt", text(&encrypted))), "{why}");
+        }
+    }
+}
+
 #[test]
 fn corrupt_backup_gets_no_advice_for_a_member() {
     let cluster = Cluster::start(1);

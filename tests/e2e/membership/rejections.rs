@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use raftkv_test_support::segments::flip_in_text;
 
-use crate::harness::{Cluster, Node, agent, free_port, raftkv, request, wait_for};
+use crate::harness::{Cluster, Node, free_port, raftkv, request, wait_for};
 
 fn run(args: &[&str]) -> Output {
     raftkv(args).env("RUST_LOG", "off").output().unwrap()
