@@ -49,11 +49,12 @@ enum Role {
 const KINDS: &[Kind] = &[
     Redis(Write, "MSET # 1 a 1"),
     Redis(Write, "SET # 1 EX 3000 GET"),
-    Redis(Write, "DEL #"),
+    Redis(Write, "SET # 1,DEL #"),
     Redis(Write, "MULTI,INCR #,GET #,EXEC"),
     // Lua's time limit reads the real clock. This command takes the same path.
     Redis(Script, "INCRBYFLOAT # 1"),
     Redis(Read, "GET #"),
+    Redis(Read, "DEL missing#"),
     Redis(Read, "MGET # a b c d e f g h"),
     Redis(Read, "MULTI,TTL #,EXEC"),
     Redis(Unscripted, "SCAN 0 MATCH #*,KEYS #*,DBSIZE"),
