@@ -112,7 +112,7 @@ impl Startup {
 
         let is_listed = |member: &Member| self.members.iter().any(|entry| entry.is_at(&member.urls));
         if !self.members.is_empty() && !known.members.iter().chain(&known.initial_members).any(is_listed) {
-            return Err(StartError::AnotherCluster { members: format_members(&known.members) });
+            return Err(StartError::AnotherCluster { members: self.format_as_setting(&known.members) });
         }
 
         // Catch a mix-up of raftexample's two setups: the flags describe a single member on
@@ -126,6 +126,14 @@ impl Startup {
             return Err(StartError::NotSingle { members: format_members(&known.members) });
         }
         Ok(())
+    }
+
+    /// Formats `members` as a list that the operator can copy into a setting. Its URLs have the
+    /// scheme of this member's own list.
+    fn format_as_setting(&self, members: &[Member]) -> String {
+        let uses_tls = self.members.iter().flat_map(|member| &member.urls).any(PeerUrl::asks_for_tls);
+        let entry = |member: &Member| Vec::from_iter(member.urls.iter().map(|url| url.to_url(uses_tls))).join("+");
+        Vec::from_iter(members.iter().map(entry)).join(",")
     }
 
     /// Returns this member according to the flags alone. Its ID is 0 if they do not imply one.
