@@ -300,6 +300,7 @@ impl ApiError {
         let problem = Problem {
             code: self.code().to_owned(),
             detail: self.message(),
+            reason: self.outcome.map(|_| format!("{}{}", self.reason, self.advice)),
             outcome: writes.then(|| outcome.to_owned()),
             retryable: is_temporary || (is_unknown && is_safe_to_repeat),
             status: status.as_u16(),

@@ -24,8 +24,8 @@ export const logInAgain = () => (pendingLogin ??= askForLogin().then(() => (pend
 
 /** A failed request. `status` is 0 without a response. `outcome` says whether a write was applied. */
 export class ApiError extends Error {
-  constructor(status, { detail, code, outcome = 'unknown' }) {
-    super(sentence(detail.replace(/^(not applied|outcome unknown): /, '')));
+  constructor(status, { detail, reason = detail, code, outcome = 'unknown' }) {
+    super(sentence(reason));
     Object.assign(this, { status, code, outcome });
   }
 }

@@ -97,8 +97,8 @@ impl Protocol for Starting {
     }
 }
 
-/// Returns the 503 response for a request, given its first bytes. The request's path determines the
-/// error format.
+/// Returns the 503 response for a request, given its first bytes. The error is JSON if the path is
+/// under `/v1`, or if the client accepts a problem.
 fn unavailable(request: &str, wait_reason: Option<String>) -> String {
     // Discovery requests do not get the reason, because a joining member quotes this response in
     // its own wait reason. Two members that wait for each other would otherwise nest their reasons,
@@ -109,7 +109,7 @@ fn unavailable(request: &str, wait_reason: Option<String>) -> String {
     };
     let error = ApiError::new(StatusCode::SERVICE_UNAVAILABLE, message).not_applied().retry();
     match request.split_once(' ') {
-        Some((method, target)) if target.starts_with(v1::PREFIX) => {
+        Some((method, target)) if target.starts_with(v1::PREFIX) || request.contains(PROBLEM) => {
             let writes = !matches!(method, "GET" | "HEAD");
             error.raw_with(PROBLEM, &error.problem(writes, false))
         }

@@ -13,6 +13,9 @@ pub struct Problem {
     pub code: String,
     /// What has failed, and what to do.
     pub detail: String,
+    /// `detail` without the outcome, if it starts with one, such as `not applied:`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
     /// For a write, either `not_applied` or `unknown`.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schemars(extend("x-extensible-enum" = ["not_applied", "unknown"])))]

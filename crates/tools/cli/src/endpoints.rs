@@ -66,9 +66,3 @@ pub async fn ask_all<T>(
     let both = async |index| tokio::try_join!(response(index), verdict(index));
     join_all((0..client.endpoints().len()).map(both)).await
 }
-
-/// Returns the reason in a probe's error message, without the leading outcome and endpoint.
-pub fn reason<'a>(endpoint: &str, error: &'a str) -> &'a str {
-    let error = error.trim_start_matches("not read: ").trim_start_matches("not applied: ");
-    error.trim_start_matches(&format!("{endpoint}: "))
-}

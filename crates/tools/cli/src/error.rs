@@ -114,6 +114,22 @@ impl From<raftkv_backup::Error> for CommandError {
     }
 }
 
+/// Returns why a request to one endpoint has failed, for a line that already names the endpoint.
+pub fn probe_failure(error: &Error) -> String {
+    match error.reason() {
+        Some(reason) => format!("{}{}", reason.without_endpoint(), hint(error)),
+        None => error.to_string(),
+    }
+}
+
+/// Returns the message for a sentence that has an outcome of its own.
+pub fn without_outcome(error: &CommandError) -> String {
+    match error {
+        CommandError::Client(Error::NotApplied(reason)) => reason.without_outcome().to_owned(),
+        _ => error.to_string(),
+    }
+}
+
 /// Names the flags that help with an error.
 fn hint(error: &Error) -> &'static str {
     match error {

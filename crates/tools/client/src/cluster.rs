@@ -197,6 +197,8 @@ impl Client {
     ///
     /// Panics unless `endpoint` is an index into [`Client::endpoints`].
     pub async fn ready(&self, endpoint: usize) -> Result<(), Error> {
-        self.send_to(endpoint, ClientRequest::new(Method::GET, "/readyz")).await.map(drop)
+        let request =
+            ClientRequest::new(Method::GET, "/readyz").header(hyper::header::ACCEPT, "application/problem+json");
+        self.send_to(endpoint, request).await.map(drop)
     }
 }

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::ops::Deref;
 
+use raftkv_json_types::StatedOutcome;
 use raftkv_tls::HandshakeFailure;
 
 /// Why a request failed.
@@ -55,7 +56,7 @@ pub enum Error {
     #[error("{0}")]
     NotApplied(Reason),
     /// The write may have been applied, or may still be.
-    #[error("outcome unknown: {0}")]
+    #[error("{}", .0.as_unknown())]
     Unknown(Reason),
 }
 
@@ -65,6 +66,11 @@ impl Error {
     /// Returns `None` if the error comes from the client, the connection or a proxy. A later server
     /// may add codes.
     pub fn code(&self) -> Option<&str> {
+        self.reason()?.code.as_deref()
+    }
+
+    /// Returns the parts of the message, unless the client's own configuration is at fault.
+    pub fn reason(&self) -> Option<&Reason> {
         match self {
             Error::InvalidEndpoint(_) | Error::InvalidTls(_) => None,
             Error::Handshake(_, reason)
@@ -75,7 +81,7 @@ impl Error {
             | Error::Compacted(reason)
             | Error::Rejected(reason)
             | Error::NotApplied(reason)
-            | Error::Unknown(reason) => reason.code.as_deref(),
+            | Error::Unknown(reason) => Some(reason),
         }
     }
 
@@ -104,13 +110,53 @@ impl Error {
 /// It dereferences to the message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reason {
-    message: String,
-    code: Option<String>,
+    message: Box<str>,
+    code: Option<Box<str>>,
+    /// The message without the outcome, if it starts with one.
+    without_outcome: Option<Box<str>>,
+    /// The message without the outcome and the endpoint, if it names one.
+    without_endpoint: Option<Box<str>>,
 }
 
 impl Reason {
     pub(crate) fn new(message: impl Into<String>, code: Option<&str>) -> Self {
-        Reason { message: message.into(), code: code.map(str::to_owned) }
+        let message = message.into().into();
+        Reason { message, code: code.map(Into::into), without_outcome: None, without_endpoint: None }
+    }
+
+    /// Returns a failure of the connection to `endpoint`.
+    pub(crate) fn at(endpoint: &str, why: impl fmt::Display) -> Self {
+        Reason { without_endpoint: Some(why.to_string().into()), ..format!("{endpoint}: {why}").into() }
+    }
+
+    /// Returns a server's message that starts with an outcome. `rest` follows that outcome.
+    pub(crate) fn with_outcome(message: String, rest: String, code: Option<&str>) -> Self {
+        Reason { without_outcome: Some(rest.into()), ..Reason::new(message, code) }
+    }
+
+    /// Starts the message with an outcome.
+    pub(crate) fn stating(self, outcome: StatedOutcome) -> Self {
+        Reason { message: format!("{outcome}: {self}").into(), without_outcome: Some(self.message), ..self }
+    }
+
+    /// Returns the message without a leading outcome, such as `not applied:`. A server of version
+    /// 0.7 does not send the two separately, so its outcome stays.
+    pub fn without_outcome(&self) -> &str {
+        self.without_outcome.as_deref().unwrap_or(&self.message)
+    }
+
+    /// Like [`Reason::without_outcome`], but also without the endpoint whose connection has failed.
+    pub fn without_endpoint(&self) -> &str {
+        self.without_endpoint.as_deref().unwrap_or(self.without_outcome())
+    }
+
+    /// Returns the message of [`Error::Unknown`].
+    fn as_unknown(&self) -> String {
+        // With this code, the server's message has already stated the outcome.
+        if self.code.as_deref() == Some("outcome_unknown") {
+            return self.to_string();
+        }
+        format!("{}: {}", StatedOutcome::Unknown, self.without_outcome())
     }
 }
 

@@ -22,7 +22,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::credentials::Credentials;
-use crate::error::Error;
+use crate::error::{Error, Reason};
 use crate::pool::{Pool, is_https, is_loopback, parse_endpoints};
 use crate::request::{ClientRequest, ClientResponse, error_code, to_error};
 use crate::retry::{AttemptFailure, FailedAttempts, LastErrors};
@@ -297,7 +297,7 @@ impl Client {
         match timeout_at(deadline, response).await {
             Ok(outcome) => outcome,
             Err(_) => {
-                let why = format!("{}: request timed out", self.endpoints[endpoint]);
+                let why = Reason::at(&self.endpoints[endpoint], "request timed out");
                 Err(AttemptFailure::Connection(request.lost(why)))
             }
         }
@@ -324,7 +324,7 @@ impl Client {
         if code == Some("unknown_path") {
             // During a rolling upgrade, another member may know the request.
             let why = format!("{endpoint} does not support this request; upgrade that member");
-            return Err(AttemptFailure::Unsupported(request.not_served(&why, code)));
+            return Err(AttemptFailure::Unsupported(request.not_sent(Reason::new(why, code))));
         }
         Err(AttemptFailure::Rejection(to_error(request, head.status, code, &body)))
     }
@@ -355,7 +355,7 @@ impl Client {
                 self.contact.found_server.store(true, Ordering::Relaxed);
                 response.await
             }
-            Err(_) => return Err(request.not_sent(&format!("{endpoint}: connection timed out"))),
+            Err(_) => return Err(request.not_sent(Reason::at(endpoint, "connection timed out"))),
         };
         response.map_err(|error| self.connection_error(endpoint, request, &error))
     }
@@ -363,16 +363,16 @@ impl Client {
     /// Converts hyper's error into an error that says whether the request may have been applied.
     fn connection_error(&self, endpoint: &str, request: &ClientRequest, error: &legacy::Error) -> Error {
         if let Some(why) = raftkv_tls::explain(error) {
-            let why = format!("{endpoint}: {why}");
+            let why = Reason::at(endpoint, why);
             // In TLS 1.3, the server rejects a certificate after the client has sent its request.
             if error.is_connect() || raftkv_tls::is_rejection(error) {
                 self.contact.found_server.store(true, Ordering::Relaxed);
-                return Error::Handshake(HandshakeFailure::of(error), why.into());
+                return Error::Handshake(HandshakeFailure::of(error), why);
             }
             return request.lost(why);
         }
-        let why = format!("{endpoint}: {}", root_cause(error));
-        if error.is_connect() { request.not_sent(&why) } else { request.lost(why) }
+        let why = Reason::at(endpoint, root_cause(error));
+        if error.is_connect() { request.not_sent(why) } else { request.lost(why) }
     }
 }
 

@@ -71,9 +71,7 @@ impl Client {
             // Round up, because a request that does not wait leaves the queue.
             let poll = request().parameter("wait", &format!("{}ms", poll_time.as_millis() + 1));
             let outcome = match self.request_lock(poll).await {
-                Err(Error::NotApplied(why)) if may_be_queued => {
-                    Err(Error::Unknown(why.trim_start_matches("not applied: ").into()))
-                }
+                Err(Error::NotApplied(why)) if may_be_queued => Err(Error::Unknown(why.without_outcome().into())),
                 outcome => outcome,
             };
             may_be_queued = matches!(outcome, Ok(None) | Err(Error::Unknown(_)));

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use hyper::header::{ETAG, HeaderName, HeaderValue};
 use hyper::{HeaderMap, Method, StatusCode};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
-use raftkv_json_types::{Problem, Range};
+use raftkv_json_types::{Problem, Range, StatedOutcome};
 use raftkv_tls::HandshakeFailure;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -116,19 +116,14 @@ impl ClientRequest {
     }
 
     /// Returns the error for a request that the member did not get.
-    pub fn not_sent(&self, why: &str) -> Error {
-        self.not_served(why, None)
-    }
-
-    /// Like [`Self::not_sent`], for a request that the member has answered with this error code.
-    pub fn not_served(&self, why: &str, code: Option<&str>) -> Error {
-        let outcome = if self.writes { "not applied" } else { "not read" };
-        Error::NotApplied(Reason::new(format!("{outcome}: {why}"), code))
+    pub fn not_sent(&self, why: impl Into<Reason>) -> Error {
+        let outcome = if self.writes { StatedOutcome::NotApplied } else { StatedOutcome::NotRead };
+        Error::NotApplied(why.into().stating(outcome))
     }
 
     /// Returns the error for a request that the member may have received, but did not respond to.
-    pub fn lost(&self, why: String) -> Error {
-        if self.writes { Error::Unknown(why.into()) } else { self.not_sent(&why) }
+    pub fn lost(&self, why: impl Into<Reason>) -> Error {
+        if self.writes { Error::Unknown(why.into()) } else { self.not_sent(why) }
     }
 }
 
@@ -152,12 +147,13 @@ enum ErrorBody {
 
 /// Converts an error response into an [`Error`].
 pub(crate) fn to_error(request: &ClientRequest, status: StatusCode, code: Option<&str>, body: &[u8]) -> Error {
-    let message = match serde_json::from_slice(body) {
-        Ok(ErrorBody::Native(problem)) => problem.detail,
-        Ok(ErrorBody::Etcd { message }) => message,
-        Err(_) => String::from_utf8_lossy(body).trim().to_owned(),
+    let why = match serde_json::from_slice(body) {
+        Ok(ErrorBody::Native(Problem { detail, reason: Some(rest), .. })) => Reason::with_outcome(detail, rest, code),
+        Ok(ErrorBody::Native(Problem { detail: message, .. }) | ErrorBody::Etcd { message }) => {
+            Reason::new(message, code)
+        }
+        Err(_) => Reason::new(String::from_utf8_lossy(body).trim(), code),
     };
-    let why = Reason::new(message, code);
 
     // A 5xx without an error code comes from a proxy, perhaps after the member applied the write.
     let may_be_applied = request.writes && matches!(code, None | Some("outcome_unknown"));
@@ -178,10 +174,7 @@ pub(crate) fn to_error(request: &ClientRequest, status: StatusCode, code: Option
         StatusCode::CONFLICT if code == Some("locked") => Error::Condition(why),
         StatusCode::GONE if code == Some("compacted") => Error::Compacted(why),
         StatusCode::PRECONDITION_FAILED => Error::Condition(why),
-        // `Error::Unknown` adds this prefix itself.
-        _ if status.is_server_error() && may_be_applied => {
-            Error::Unknown(Reason::new(why.trim_start_matches("outcome unknown: "), code))
-        }
+        _ if status.is_server_error() && may_be_applied => Error::Unknown(why),
         // A retry may succeed.
         StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS => Error::NotApplied(why),
         _ if status.is_server_error() => Error::NotApplied(why),
@@ -207,6 +200,35 @@ mod tests {
         for (status, code) in responses {
             assert_eq!(to_error(&write, status, code, b"the reason").code(), code);
         }
+    }
+
+    /// Version 0.7 sends no `reason`, and a proxy sends no code.
+    #[test]
+    fn unknown_outcome_is_stated_once() {
+        let write = ClientRequest::key(Method::PUT, b"k");
+        let problem = |reason| {
+            format!(
+                r#"{{"code":"outcome_unknown","detail":"outcome unknown: timed out",{reason}
+                    "retryable":true,"status":504,"title":"","type":"about:blank"}}"#
+            )
+        };
+        let code = Some("outcome_unknown");
+        for (code, body) in
+            [(code, problem(r#""reason":"timed out","#)), (code, problem("")), (None, "timed out".into())]
+        {
+            let error = to_error(&write, StatusCode::GATEWAY_TIMEOUT, code, body.as_bytes());
+            assert_eq!(error.to_string(), "outcome unknown: timed out", "{body}");
+        }
+    }
+
+    #[test]
+    fn connection_error_keeps_its_parts() {
+        let error = ClientRequest::key(Method::GET, b"k").not_sent(Reason::at("http://a", "refused"));
+        let reason = error.reason().unwrap();
+        assert_eq!(
+            [reason, reason.without_outcome(), reason.without_endpoint()],
+            ["not read: http://a: refused", "http://a: refused", "refused"]
+        );
     }
 
     #[test]

@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::{ClientCommand, CommandError, Printer, Result};
 use crate::client::DEFAULT_ENDPOINT;
-use crate::endpoints::reason;
+use crate::error::probe_failure;
 use crate::etcd::container::EtcdProcess;
 
 /// The timeout without `--timeout`. It is short, because a running member responds within 1 s, even
@@ -54,7 +54,7 @@ impl ClientCommand for Health {
         let outcomes = join_all((0..client.endpoints().len()).map(|index| client.ready(index))).await;
         let mut problems = Vec::new();
         for (endpoint, outcome) in client.endpoints().iter().zip(outcomes) {
-            let error = outcome.err().map(|error| reason(endpoint, &CommandError::from(error).to_string()).to_owned());
+            let error = outcome.err().map(|error| probe_failure(&error));
             let row = json!({ "endpoint": endpoint, "ready": error.is_none(), "error": error });
             let plain = format!("{endpoint}\t{}", error.as_deref().unwrap_or("ready"));
             out.row(&row, &["endpoint", "ready", "error"], &plain)?;

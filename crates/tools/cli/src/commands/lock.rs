@@ -251,6 +251,7 @@ impl Lock {
 /// behind, the lease expires together with its key.
 fn not_run(error: Error) -> Error {
     let Error::Unknown(why) = error else { return error };
+    let why = why.without_outcome();
     Error::NotApplied(format!("the command did not run; check `raftkv status`. The lock request failed: {why}").into())
 }
 

@@ -9,7 +9,7 @@ use raftkv_base::counted;
 use raftkv_client::{Client, Error, Member, MemberId, Status};
 use tokio::time::sleep;
 
-use crate::error::{CommandError, Result, warn};
+use crate::error::{CommandError, Result, warn, without_outcome};
 
 /// A member checks for copies of older data once per second. The command waits this long before it
 /// reads a member's status, in case the operator has just deleted such a copy.
@@ -165,7 +165,7 @@ async fn reach(
             Ok(_) => {}
             // The failure of another member's URL is reported for that member.
             Err(_) if is_advertised(url) && !member.client_urls.contains(url) => {}
-            Err(error) => reasons.push(error.to_string().trim_start_matches("not read: ").to_owned()),
+            Err(error) => reasons.push(without_outcome(&error)),
         }
     }
     if member.client_urls.is_empty() {

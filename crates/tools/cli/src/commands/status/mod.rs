@@ -16,8 +16,8 @@ use serde_json::{Value, json};
 
 use self::wrap::wrap;
 use super::{ClientCommand, CommandError, OutputFormat, Printer, Result};
-use crate::endpoints::{ask_all, reason};
-use crate::error::{FAILED, print_to_stderr};
+use crate::endpoints::ask_all;
+use crate::error::{FAILED, print_to_stderr, probe_failure};
 
 /// The width of the output in the table format.
 const LINE_CHARS_MAX: usize = 100;
@@ -125,9 +125,8 @@ async fn ask_endpoints(
                 json
             }
             Err(error) => {
-                let error = CommandError::from(error).to_string();
-                errors.push(format!("{endpoint} is unavailable: {}", reason(endpoint, &error)));
-                json!({ "endpoint": endpoint, "error": error })
+                errors.push(format!("{endpoint} is unavailable: {}", probe_failure(&error)));
+                json!({ "endpoint": endpoint, "error": CommandError::from(error).to_string() })
             }
         };
         if out.output() == OutputFormat::Json {
