@@ -3,12 +3,9 @@
 //! A [`Denial`] has no details, for two reasons: it is stored as the result for retries, and the
 //! clients of etcd and Redis match its text. So the details travel beside it, in [`Failed::lack`].
 
+pub use super::revisioned::Lack;
 use super::{Failed, Session};
 use crate::state::{Denial, Requirement, State};
-
-/// The permission that a user lacks, such as `may not write "a"`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Lack(Box<str>);
 
 impl Session<'_> {
     /// Records a denial by `state`, and returns its error with the permission that is missing.

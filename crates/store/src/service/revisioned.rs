@@ -3,7 +3,7 @@
 use raftkv_log::{Failure, Rejection};
 use raftkv_memory_budget::OverBudget;
 
-use super::{Error, Lack};
+use super::Error;
 use crate::state::{ApplyError, AuthError};
 use crate::state_machine::Loading;
 
@@ -61,6 +61,10 @@ pub struct Failed<E = Error> {
     /// The permission that the caller lacks, if this member's own check has denied the request.
     pub lack: Option<Lack>,
 }
+
+/// The permission that a user lacks, such as `may not write "a"`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Lack(pub(super) Box<str>);
 
 impl<E> Failed<E> {
     /// Adds the position of the state that caused the error.

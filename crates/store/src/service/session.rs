@@ -116,10 +116,13 @@ impl<'a> Session<'a> {
             self.wait_for(Consistency::Linearizable).await?;
         }
         let Err(denial) = self.check(requirement) else { return Ok(()) };
-        Err(self.service.log.read_stale(|store| match store.loaded() {
-            Ok(state) => self.denied_in(state, denial, requirement),
-            Err(Loading) => self.deny(denial, requirement).into(),
-        }))
+        self.service.log.read_stale(|store| {
+            let failed = match store.loaded() {
+                Ok(state) => self.denied_in(state, denial, requirement),
+                Err(Loading) => self.deny(denial, requirement).into(),
+            };
+            Err(failed.at(self.service.header(store)))
+        })
     }
 
     /// Assigns the connection to the caller's user if the login is valid, as each authorized
