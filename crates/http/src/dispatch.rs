@@ -160,7 +160,7 @@ pub async fn http(
     };
 
     adapt_to_client(&mut response, is_from_javascript, headers.idempotency_key().is_some());
-    measurement.conclude(rest::outcome(measurement.label.operation, response.status()));
+    measurement.conclude(rest::outcome(measurement.label.operation, &response));
     drop(measurement);
     let free_bytes = if client.is_http2 { 0 } else { FREE_RESPONSE_BYTES_MAX };
     let response = response.map(|body| body.charged(client.account(), free_bytes));

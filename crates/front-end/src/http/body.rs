@@ -207,16 +207,16 @@ impl BodyTimeout<'_> {
 }
 
 fn too_slow(body: &RequestBody) -> ApiError {
-    let mut message = "not applied: timed out reading the request body".to_owned();
+    let mut message = "timed out reading the request body".to_owned();
     if body.expires_at.is_some_and(|expires_at| expires_at <= Instant::now()) {
         message += &format!("; with an Idempotency-Key, it must arrive within {} s", WRITE_AGE_MAX.as_secs());
     }
-    ApiError::new(StatusCode::REQUEST_TIMEOUT, message)
+    ApiError::new(StatusCode::REQUEST_TIMEOUT, message).not_applied()
 }
 
 fn broken(error: &hyper::Error) -> ApiError {
     let cause = error.source().map_or_else(|| error.to_string(), ToString::to_string);
-    let mut rejection = ApiError::bad_request(format!("not applied: malformed request body: {}", cause.escape_debug()));
+    let mut rejection = ApiError::bad_request(format!("malformed request body: {}", cause.escape_debug())).not_applied();
     // The rest of the request cannot be read.
     rejection.closes = true;
     rejection

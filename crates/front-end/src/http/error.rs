@@ -146,6 +146,11 @@ impl ApiError {
         ApiError { code: Some(code), ..self }
     }
 
+    /// Returns the service's own outcome, if this error comes from the service.
+    pub fn service_outcome(&self) -> Option<store::Outcome> {
+        self.cause.as_ref().map(|cause| cause.error.outcome())
+    }
+
     /// Returns the machine-readable error code.
     pub fn code(&self) -> &'static str {
         if let Some(code) = self.code {
@@ -225,7 +230,7 @@ impl ApiError {
     }
 
     /// The service rejected a write.
-    pub fn write(failed: Failed) -> Self {
+    fn write(failed: Failed) -> Self {
         let (outcome, advice) = match failed.error {
             store::Error::NotApplied(rejection) => (StatedOutcome::NotApplied, write_hint(rejection)),
             store::Error::Unknown => (StatedOutcome::Unknown, "; a retry is safe only with the same Idempotency-Key"),
@@ -235,7 +240,7 @@ impl ApiError {
     }
 
     /// The service rejected a read.
-    pub fn read(failed: Failed) -> Self {
+    fn read(failed: Failed) -> Self {
         let store::Error::NotApplied(rejection) = failed.error else { return ApiError::of(failed) };
         let advice = match rejection {
             Rejection::NoLeader => &format!("{FIND_DOWN_MEMBERS}. Stale reads of keys work without a leader"),
@@ -256,7 +261,7 @@ impl ApiError {
     }
 
     /// A membership change failed.
-    pub fn change(failed: Failed<ChangeFailure>) -> Self {
+    fn change(failed: Failed<ChangeFailure>) -> Self {
         let error = match failed.error {
             ChangeFailure::Invalid(why) => ApiError::bad_request(why.to_string()).not_applied(),
             ChangeFailure::Conflict(conflict) => {

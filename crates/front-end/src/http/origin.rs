@@ -85,7 +85,7 @@ impl From<OriginError> for ApiError {
             OriginError::ForeignPage(_) | OriginError::UnnamedPage => StatusCode::FORBIDDEN,
             OriginError::UnknownHost(_) => StatusCode::MISDIRECTED_REQUEST,
         };
-        ApiError::new(status, format!("not applied: {error}"))
+        ApiError::new(status, error.to_string()).not_applied()
     }
 }
 

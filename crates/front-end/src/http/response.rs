@@ -189,7 +189,12 @@ impl ResponseBuilder {
         if let Some(revision) = rejection.revision {
             builder = builder.revision(revision);
         }
-        builder.content(rejection.status, kind, content)
+        let mut response = builder.content(rejection.status, kind, content);
+        // For the metrics.
+        if let Some(outcome) = rejection.service_outcome() {
+            response.extensions_mut().insert(outcome);
+        }
+        response
     }
 
     /// Returns an error as JSON, see [`ApiError::problem`].

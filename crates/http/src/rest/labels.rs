@@ -2,7 +2,9 @@
 
 use hyper::{StatusCode, Uri};
 use percent_encoding::percent_decode_str;
+use raftkv_front_end::http::response::HttpResponse;
 use raftkv_front_end::metrics::{Operation, OutcomeLabel};
+use raftkv_store::Outcome;
 
 use super::parameters::Parameters;
 use super::{target, v1};
@@ -20,16 +22,24 @@ pub fn subject(uri: &Uri) -> Vec<u8> {
     ["key", "prefix", "start"].into_iter().find_map(|name| parameters.bytes(name)).unwrap_or_default().into_owned()
 }
 
-/// Returns the outcome of a response.
-pub fn outcome(operation: Operation, status: StatusCode) -> OutcomeLabel {
+/// Returns the outcome of a response. The service decides it for its own errors, as it does for the
+/// other protocols. The status decides it for those of the HTTP layer.
+pub fn outcome(operation: Operation, response: &HttpResponse) -> OutcomeLabel {
+    let status = response.status();
     match status {
         // A missing key and a false condition are regular results, as with etcd and Redis.
         StatusCode::NOT_FOUND if matches!(operation, Operation::Get | Operation::Delete) => OutcomeLabel::Ok,
         StatusCode::PRECONDITION_FAILED => OutcomeLabel::Ok,
         StatusCode::CONFLICT if operation == Operation::Lock => OutcomeLabel::Ok,
-        StatusCode::GATEWAY_TIMEOUT => OutcomeLabel::Unknown,
-        _ if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS => OutcomeLabel::ServerError,
-        _ if status.is_client_error() => OutcomeLabel::ClientError,
-        _ => OutcomeLabel::Ok,
+        _ if status.as_u16() < 400 => OutcomeLabel::Ok,
+        _ => response.extensions().get().copied().unwrap_or_else(|| outcome_of_status(status)).into(),
+    }
+}
+
+fn outcome_of_status(status: StatusCode) -> Outcome {
+    match status {
+        StatusCode::GATEWAY_TIMEOUT => Outcome::Unknown,
+        _ if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS => Outcome::Unavailable,
+        _ => Outcome::Rejected,
     }
 }

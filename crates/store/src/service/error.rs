@@ -179,6 +179,7 @@ impl Error {
             Error::StoreFull
             | Error::TooManyLogins
             | Error::NotApplied(_)
+            | Error::Apply(ApplyError::Auth(AuthError::TooManyTokens))
             | Error::Apply(NoSpace | TooManyResults | TooManyLargeResults) => Outcome::Unavailable,
             Error::EmptyKey
             | Error::KeyTooLong { .. }
