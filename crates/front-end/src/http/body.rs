@@ -216,7 +216,8 @@ fn too_slow(body: &RequestBody) -> ApiError {
 
 fn broken(error: &hyper::Error) -> ApiError {
     let cause = error.source().map_or_else(|| error.to_string(), ToString::to_string);
-    let mut rejection = ApiError::bad_request(format!("malformed request body: {}", cause.escape_debug())).not_applied();
+    let mut rejection =
+        ApiError::bad_request(format!("malformed request body: {}", cause.escape_debug())).not_applied();
     // The rest of the request cannot be read.
     rejection.closes = true;
     rejection
