@@ -1,5 +1,5 @@
 # Publishes the documentation on GitHub Pages. In the repository's settings, the source of Pages
-# must be "GitHub Actions". See docs/design/tools/lab.md.
+# must be "GitHub Actions". See docs/lab/README.md.
 name: Site
 
 on:

@@ -1,4 +1,4 @@
-// Finds the experiments in the rendered docs/lab.md. docs/design/tools/lab.md describes its
+// Finds the experiments in the rendered docs/lab.md. docs/lab/README.md describes its
 // conventions.
 
 /* exported findExperiments, contentOf */

@@ -1,5 +1,5 @@
 // Turns each experiment of docs/lab.md into a player for its recording. See
-// docs/design/tools/lab.md.
+// docs/lab/README.md.
 
 /* global drawDiagram -- diagram.js */
 /* global h -- dom.js */

@@ -8,7 +8,7 @@
 
 (() => {
   const BACKGROUND_PAGE =
-    /^(ARCHITECTURE|CHANGELOG|CONTRIBUTING|crates\/(http|log)\/|docs\/(design\/|performance\/|testing)|tests\/)/;
+    /^(ARCHITECTURE|CHANGELOG|CONTRIBUTING|crates\/(?!tools\/)|docs\/(design|lab|performance)\/|src\/|tests\/)/;
 
   /** Returns a pattern for a phrase or its plural. Only a phrase in capitals is case-sensitive. */
   function pattern(phrase) {

@@ -47,7 +47,7 @@ examples:
   Run under cgroup v2, on a machine that lacks it:
     scripts/steps/guest scripts/test overload --binary target/release/raftkv --seeds 5
 
-A failed seed leaves the members' logs in target/overload/. docs/testing.md describes the checks.
+A failed seed leaves the members' logs in target/overload/. tests/README.md describes the checks.
 """
 
 

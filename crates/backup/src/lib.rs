@@ -13,7 +13,7 @@
 //! archive files up to that time. A lost file leaves a [`Gap`] until the next full backup.
 //!
 //! A cloned or rolled-back cluster must not mix its files with the original's, so it starts a new
-//! *timeline*, as in PostgreSQL. `docs/design/backup/backups.md` has the full design.
+//! *timeline*, as in PostgreSQL. `docs/design/backups.md` has the full design.
 //!
 //! The crate sees the store only through [`raftkv_store::backup`]. The schedule reads only the
 //! log's [`DiskUsage`](raftkv_log::DiskUsage). A restore writes through [`raftkv_log::offline`].

@@ -6,7 +6,7 @@
 //!
 //! A follower is always slightly behind the leader, because messages take time. So a follower that
 //! becomes the leader and continues from its own reading never makes time pass too fast. See
-//! `docs/design/store/time.md`.
+//! `docs/design/store.md`.
 
 use std::time::Duration;
 

@@ -38,7 +38,7 @@ pub struct EtcdFlags {
     pub auto_compaction: Option<AutoCompaction>,
 }
 
-/// The settings of a member that is a drop-in replacement for etcd. `docs/design/server/flags.md`
+/// The settings of a member that is a drop-in replacement for etcd. `crates/config/README.md`
 /// lists what such a member does differently.
 #[derive(Debug, Clone, Copy)]
 pub struct DropIn {

@@ -1,7 +1,23 @@
 //! A [`StateMachine`] for any state and commands that implement serde's traits.
 //!
 //! A command is stored as the pair `(version, command)`, and a snapshot as `(time, state)`, both in
-//! MessagePack. `docs/design/log/library.md` gives the reasons.
+//! MessagePack.
+//!
+//! MessagePack keeps the names of fields and variants. bincode cannot read serde's `tag`,
+//! `untagged` and `skip_serializing_if` back, and a new variant would change the meaning of the
+//! stored log. JSON rejects a tuple as a map key, and writes an infinite float as `null`. In any
+//! format, a type can write what it cannot read, so each command is decoded before it is proposed,
+//! and each snapshot before it is written.
+//!
+//! The proposer stores the version that a command requires, because an older leader could not
+//! derive it from the command. That leader would ignore a new field, and old and new members would
+//! then apply the command differently.
+//!
+//! Requests wait while the state is serialized. A clone would also take time in proportion to the
+//! state's size, and would share the content of an `Arc<Mutex<_>>` with later writes.
+//!
+//! Members compare no hash of a typed state. Two equal `HashMap`s serialize to different bytes, so
+//! such a hash would stop healthy members.
 
 use std::io::{self, Read};
 use std::ops::Deref;

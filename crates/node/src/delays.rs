@@ -2,7 +2,7 @@
 //!
 //! The node records each delay at every tick, and keeps the longest one of each second as a
 //! *sample*. It publishes the summary of the samples as [`Delays`], from which the service explains
-//! slow requests. `docs/design/front-end/diagnosis.md` has the reasons.
+//! slow requests. `docs/design/health.md` has the reasons.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;

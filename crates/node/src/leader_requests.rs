@@ -13,6 +13,9 @@
 //! Unlike a read index, a confirmation is valid only at the leader that obtained it, and only in
 //! that term. After a change of leader, the request starts again at step 1. So the service may see
 //! a request more than once.
+//!
+//! A follower does not hold a request back to form a batch. A client that renews hundreds of leases
+//! one after the other would lose them if each renewal waited.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::pending;

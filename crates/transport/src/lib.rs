@@ -1,6 +1,6 @@
 //! Carries raft messages, snapshots and calls between the members of a cluster.
 //!
-//! The transport speaks HTTP/1.1, like etcd's rafthttp. `docs/design/transport/peer-protocol.md`
+//! The transport speaks HTTP/1.1, like etcd's rafthttp. `docs/design/transport.md`
 //! describes the protocol. The node calls a [`Transport`] through the trait [`Peers`], and receives
 //! [`PeerEvent`]s.
 //!

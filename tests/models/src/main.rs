@@ -2,7 +2,7 @@
 //!
 //! Each model is checked as designed, and then once for each *mutant*: the same model without one
 //! safeguard. The design must have no counterexample, and each mutant must have one.
-//! `docs/design/tools/simulation.md` explains what the models leave out.
+//! `tests/models/README.md` explains what the models leave out.
 
 mod forks;
 mod leases;

@@ -7,7 +7,7 @@
 //! A request and its response are one step. A crash, a lost message or a torn write only keeps a
 //! step from happening, so these need no steps of their own.
 //!
-//! `docs/design/log/startup.md` and `docs/design/node/membership.md` describe the real protocol.
+//! `docs/design/startup.md` and `docs/design/membership.md` describe the real protocol.
 
 use stateright::{Model, Property};
 

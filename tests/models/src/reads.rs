@@ -10,7 +10,7 @@
 //! acknowledged write. It may then arrive at any later time. Other responses arrive at once, because
 //! no delay can make them stale.
 //!
-//! `docs/design/node/raft-rs.md` has the safety argument, and `crates/node/src/core/read_index.rs`
+//! `docs/design/raft-rs.md` has the safety argument, and `crates/node/src/core/read_index.rs`
 //! the code.
 
 use stateright::{Model, Property};

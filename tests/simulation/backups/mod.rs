@@ -1,5 +1,5 @@
 //! The backup scenarios: each member runs the shipped schedule on a simulated target, and the
-//! shipped restore must return the model's state. See `docs/design/tools/simulation.md`.
+//! shipped restore must return the model's state. See `tests/simulation/README.md`.
 //!
 //! ```text
 //! schedules.rs  runs the schedule of each process   files.rs     which revisions the files cover

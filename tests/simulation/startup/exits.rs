@@ -1,6 +1,6 @@
 //! Checks why a process has ended, and reacts as an operator would.
 //!
-//! A `row` is the bold name in a table of `docs/design/log/startup.md`.
+//! A `row` is the bold name in a table of `docs/design/startup.md`.
 
 use std::io::ErrorKind;
 

@@ -1,7 +1,7 @@
 //! The accidents that happen to the hosts, in random order.
 //!
 //! A fault is skipped if it would destroy a majority of the disks, or cause one of the cases that
-//! no member can detect. `docs/design/log/startup.md` lists those.
+//! no member can detect. `docs/design/startup.md` lists those.
 
 use super::flags::{Mistake, Style};
 use super::{Defect, VISITOR, check_membership, procedures};

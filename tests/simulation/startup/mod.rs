@@ -207,7 +207,7 @@ fn long_each_flag_style_survives_some_accidents() {
 }
 
 /// Runs seeds until each flag style has had each common accident, and each row of the tables in
-/// `docs/design/log/startup.md` was reached.
+/// `docs/design/startup.md` was reached.
 #[test]
 #[ignore = "a long run, for scripts/check"]
 fn long_unchanged_flags_survive_all_accidents() {

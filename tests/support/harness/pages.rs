@@ -17,9 +17,19 @@ pub fn read(path: &str) -> String {
 /// The Markdown files that users and contributors read, as paths from the root.
 pub fn pages() -> Vec<String> {
     let mut pages =
-        ["README.md", "ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "tests/README.md"]
-            .map(str::to_owned)
-            .to_vec();
+        ["README.md", "ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"].map(str::to_owned).to_vec();
+    let notes = [
+        "crates",
+        "crates/config",
+        "crates/etcd",
+        "crates/support/json-types",
+        "src/server",
+        "tests",
+        "tests/models",
+        "tests/simulation",
+        "tests/support/interleavings",
+    ];
+    pages.extend(notes.map(|directory| format!("{directory}/README.md")));
     let mut directories = ["docs", "crates/http/src/console", "tests/support/history"].map(str::to_owned).to_vec();
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(root().join(&directory)).unwrap() {

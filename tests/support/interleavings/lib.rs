@@ -1,7 +1,8 @@
 //! Runs a unit test under many interleavings of its threads, with shuttle.
 //!
 //! Only one thread runs at a time. Shuttle may switch to another before each access to a
-//! [`Preemptible`](raftkv_base::Preemptible) value. `docs/design/hand-offs.md` lists the tests.
+//! [`Preemptible`](raftkv_base::Preemptible) value. `tests/support/interleavings/README.md` lists
+//! the tests.
 
 use std::sync::LazyLock;
 use std::time::Duration;

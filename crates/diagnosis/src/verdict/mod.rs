@@ -2,7 +2,7 @@
 //!
 //! Any member can compute the verdict, from the [`HealthReport`] of each member that it reaches.
 //! `raftkv status`, the console, the metrics and the alerts only display the verdict.
-//! `docs/design/store/verdict.md` explains the design.
+//! `docs/design/health.md` explains the design.
 
 #[cfg(test)]
 mod tests;

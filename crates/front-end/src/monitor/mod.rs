@@ -1,7 +1,7 @@
 //! The task that tells the operator about slow requests and rejected connections.
 //!
 //! The task wakes once per second. Requests never wait for it, and it logs nothing on a healthy
-//! member. `docs/design/front-end/diagnosis.md` explains the design.
+//! member. `docs/design/health.md` explains the design.
 
 mod connection_limit;
 mod elections;

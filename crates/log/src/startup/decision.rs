@@ -1,5 +1,5 @@
 //! The startup decision: a pure function of the flags, the data directory and the peers' reports.
-//! `docs/design/log/startup.md` presents it as a table.
+//! `docs/design/startup.md` presents it as a table.
 //!
 //! For example, the machine of member 3 starts with an empty disk and the usual list of three URLs.
 //! `find_cluster` sees that members 1 and 2 report the same cluster ID. `enter` finds that their
@@ -84,7 +84,7 @@ pub enum Blocked {
     Fail(StartError),
 }
 
-/// What a member waits for. Each has a row in the table of `docs/design/log/startup.md`.
+/// What a member waits for. Each has a row in the table of `docs/design/startup.md`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WaitsFor {
     /// The machine lacks the member's address, or cannot tell which one that is.

@@ -8,7 +8,7 @@
 //! 2. Read-only views of the internal state.
 //! 3. *Interventions*, which change that state, or forge, rewrite or remove a message.
 //!
-//! `docs/design/node/raft-rs.md` gives the reason, the safety argument and the test of each
+//! `docs/design/raft-rs.md` gives the reason, the safety argument and the test of each
 //! intervention. A new intervention needs a section there.
 
 use std::collections::BTreeSet;

@@ -15,7 +15,7 @@
 //! leader's claim that this member's log lacks entries that it has acknowledged.
 //!
 //! A bug can make a check fail everywhere. Then no member is outvoted, and all keep running.
-//! `docs/design/node/integrity.md` gives the reasons for these rules.
+//! `docs/design/integrity.md` gives the reasons for these rules.
 
 mod comparisons;
 mod findings;

@@ -3,7 +3,7 @@
 //! The table only records observations. Elections, leadership transfers, membership changes and
 //! snapshots each apply their own policy to these observations.
 //!
-//! The section "Health" of `docs/design/node/membership.md` defines *unreachable*, *stuck* and
+//! The section "Health" of `docs/design/membership.md` defines *unreachable*, *stuck* and
 //! *healthy*.
 
 use std::collections::BTreeMap;

@@ -11,6 +11,35 @@
 //!
 //! On the leader, `pacing` leaves bandwidth for a follower that has fallen behind, and `backlog`
 //! detects entries that stay uncommitted for too long.
+//!
+//! These limits act on a write, in this order:
+//!
+//! | Limit | Protects | File below `crates/` |
+//! |---|---|---|
+//! | Connections | file descriptors | `support/net/src/limits.rs` |
+//! | Client budget | memory of requests and responses | `config/src/shares.rs` |
+//! | Batch of a pipeline | time of one command | `store/src/service/operations/pipeline.rs` |
+//! | Size of a value | clients that read it | `store/src/service/operations/writes.rs` |
+//! | Keys of a range deletion | memory of the history | `store/src/service/limits/deletions.rs` |
+//! | Quota | memory of the store | `store/src/service/limits/quota.rs` |
+//! | Share of the stored results | memory of a small member | `store/src/service/limits/quota.rs` |
+//! | Claims on contended keys | progress of a script | `store/src/state_machine/claims.rs` |
+//! | One long command at a time | time of the applier | `store/src/service/mod.rs` |
+//! | Size of a command | frames and WAL records | `channels/src/lib.rs` |
+//! | Requests in a batch | time of one iteration of the node | `log/src/batcher.rs` |
+//! | Propose channel | memory while the node is busy | `log/src/wiring.rs` |
+//! | An entry has waited for a request timeout | outcomes, after a sudden slowdown | `node/src/writes/backlog.rs` |
+//! | Bytes that are not stored and applied | memory of the log | `node/src/handlers/requests.rs` |
+//! | Writes in flight | detection of duplicates | `node/src/writes/own_writes.rs` |
+//! | Window | time to commit | `node/src/writes/window.rs` |
+//! | Size of a batch | size of a message | `node/src/writes/own_writes.rs` |
+//! | Reserved space in the WAL | the disk | `node/src/disk/durable_log.rs` |
+//! | Unacknowledged appends of a follower | the outbox, toward a slow minority | `node/src/core/flow_control.rs` |
+//! | Outbox | memory, toward a peer that reads nothing | `transport/src/state/outbox.rs` |
+//! | Inbox | memory while the node is busy | `log/src/wiring.rs` |
+//! | A follower's queues for its disk and store | memory of the follower | `node/src/handlers/messages.rs` |
+//! | Bytes of one fsync | time until the next acknowledgement | `wal/src/writer/log_thread.rs` |
+//! | Stored results, when they are applied | memory of the store, equally on all members | `store/src/state/stored_results.rs` |
 
 pub mod attempts;
 pub mod backlog;

@@ -2,7 +2,7 @@
 //!
 //! For example, one thread sets a flag and then wakes a task, while the task registers its waker
 //! and then reads the flag. If both fields are [`Preemptible`], a test can interleave these four
-//! steps in any order. `docs/design/hand-offs.md` has the design.
+//! steps in any order. `tests/support/interleavings/README.md` has the design.
 
 use std::cell::Cell;
 use std::ops::Deref;

@@ -1,7 +1,7 @@
 //! Derives `components.schemas` of `openapi.json` from the types, and compares it with the file.
 //!
 //! With `RAFTKV_RECORD_OPENAPI=1`, as in `scripts/check --fix`, it updates the file instead. The
-//! transforms rewrite what code generators handle badly. `docs/design/front-end/json-types.md` has
+//! transforms rewrite what code generators handle badly. `crates/support/json-types/README.md` has
 //! the reasons.
 
 #![cfg(test)]

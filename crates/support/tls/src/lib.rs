@@ -2,7 +2,7 @@
 //!
 //! A client builds its configuration from [`ClientSettings`]. A member loads its [`TlsSources`]
 //! into a [`Keyring`], which turns them into [`MemberCredentials`] for its ports.
-//! `docs/design/transport/tls.md` gives the reasons for the design.
+//! `docs/design/security.md` gives the reasons for the design.
 //!
 //! This crate opens no connections. `raftkv-net` does. Without the feature `secret`, it has only
 //! what a client with PEM files needs.

@@ -1,7 +1,7 @@
 //! Divides the observations of an experiment into the steps that the site plays.
 //!
 //! A step is a command that changes something, the messages of one millisecond, or a wait. It
-//! includes the changes that follow from it. `docs/design/tools/lab.md` gives the reasons for the
+//! includes the changes that follow from it. `docs/lab/README.md` gives the reasons for the
 //! rules.
 
 mod format;

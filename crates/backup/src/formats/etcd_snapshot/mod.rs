@@ -1,5 +1,5 @@
 //! Reads and writes snapshots of etcd: a bbolt database, followed by its SHA-256.
-//! `docs/design/front-end/etcd-api.md` has the design.
+//! `crates/etcd/README.md` has the design.
 //!
 //! ```text
 //! bucket      key                                        value

@@ -1,4 +1,4 @@
-//! Tests of interventions in raft-rs. `docs/design/node/raft-rs.md` lists the others.
+//! Tests of interventions in raft-rs. `docs/design/raft-rs.md` lists the others.
 
 use MessageType::*;
 use raft::eraftpb::EntryType;

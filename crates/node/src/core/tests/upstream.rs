@@ -1,4 +1,4 @@
-//! Shows the effects of the upstream fixes that raft-rs 0.7.0 lacks. `docs/design/node/raft-rs.md`
+//! Shows the effects of the upstream fixes that raft-rs 0.7.0 lacks. `docs/design/raft-rs.md`
 //! lists these fixes.
 
 use MessageType::*;

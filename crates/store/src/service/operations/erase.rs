@@ -1,5 +1,5 @@
 //! Takes a snapshot on request, and erases deleted data from the files of this member. See
-//! `docs/design/node/snapshots.md`.
+//! `docs/design/storage.md`.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Renews leases in the leader's memory. See `docs/design/store/renewals.md`.
+//! Renews leases in the leader's memory. See `docs/design/store.md`.
 //!
 //! ```text
 //!  0 s   entry 7 grants a lease with a TTL of 10 s

@@ -1,7 +1,7 @@
 //! `raftkv demo`.
 //!
 //! The members are ordinary server processes. The demo injects faults from the outside: with
-//! signals, and with a proxy in front of each peer port. `docs/design/tools/lab.md` has the
+//! signals, and with a proxy in front of each peer port. `docs/lab/README.md` has the
 //! reasons.
 
 mod console;

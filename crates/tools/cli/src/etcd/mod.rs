@@ -4,7 +4,7 @@
 //! flags, ETCD_* and --config-file ──input.rs──▶ Values ──translate.rs──▶ flags of `raftkv serve`
 //! ```
 //!
-//! `table.rs` says what happens to each setting. `docs/design/server/flags.md` gives the reasons.
+//! `table.rs` says what happens to each setting. `crates/config/README.md` gives the reasons.
 
 pub mod container;
 mod drop_in;

@@ -9,7 +9,7 @@
 //!
 //! A file is *complete* if the marker of its last entry matches the count and the checksum of all
 //! its keys. A complete file has all keys of the marker's ranges. White space and the order of an
-//! object's fields do not matter. See `docs/design/backup/backups.md`.
+//! object's fields do not matter. See `docs/design/backups.md`.
 //!
 //! Another program may give an entry a `ttl`, as in a transaction's `put`.
 

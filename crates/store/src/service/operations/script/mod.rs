@@ -1,7 +1,7 @@
 //! Scripts: code that reads keys and then decides what to write, as one atomic step.
 //!
 //! A script runs as an optimistic transaction on a [`TxnContext`]. If a key that the script has
-//! read changes before the commit, the script runs again. See `docs/design/front-end/scripts.md`.
+//! read changes before the commit, the script runs again. See `docs/design/front-ends.md`.
 //!
 //! - A *job* holds the scripts that one connection has submitted.
 //! - A *queue* holds the waiting jobs of one user in one lane.

@@ -1,5 +1,5 @@
 //! Checks all members before an erasure, and then has them replace their files. See
-//! `docs/design/node/snapshots.md`.
+//! `docs/design/storage.md`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
