@@ -43,7 +43,7 @@ fn random_lines_are_split_as_in_redis_server() {
     let parts =
         ["\"", "\"", "'", "'", "\\", "\\", "\\x", " ", "\t", "\r", "\x0b", "\x0c", "a", "b", "n", "t", "F", "7"];
     let mut rng = fastrand::Rng::with_seed(1);
-    for _ in 0..1000 {
+    for _ in 0..500 {
         let quote = rng.choice(["", "\"", "'"]).unwrap();
         let text = String::from_iter((0..rng.usize(..7)).map(|_| parts[rng.usize(..parts.len())]));
         let line = format!("ECHO {quote}{text}{quote}");

@@ -3,6 +3,12 @@
 //! This module connects the Lua sandbox to the commands: it passes each `redis.call` to the
 //! [`CommandContext`], and converts the replies. A script first runs in a fast queue with low
 //! limits. If it exceeds them, it asks to run again alone, with higher limits.
+//!
+//! A `redis.call` costs several times as much as in Redis, and no single step dominates its profile.
+//! Its arguments and its reply are copied through the safe API of mlua. The command becomes a
+//! general transaction, with its own checks and allocations, and each key that it reads becomes a
+//! condition. A script that writes also runs its writes twice: on the copy, and from the log.
+//! `scripts/bench redis-cost` measures this.
 
 use bytes::Bytes;
 use raftkv_lua::{Reply, Script, ScriptError, ScriptLimits, sha1_hex};
