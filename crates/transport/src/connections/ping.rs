@@ -18,7 +18,7 @@ use hyper::{Method, StatusCode};
 use raftkv_cluster::status::CLOCK_DRIFT_SECONDS_MAX;
 use raftkv_cluster::{ClusterId, MemberId, metrics};
 use serde::{Deserialize, Serialize};
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use super::exchange::{PeerResponse, describe_failure, exchange};
 use crate::protocol::handshake::PING;
@@ -34,6 +34,8 @@ const CLOCK_STEP_MILLIS: u128 = 100;
 /// The longest round trip after which the peer's clock reading is still used for the cluster's
 /// time. A slower ping gives too imprecise a reading.
 const CLOCK_ROUND_TRIP_MAX: Duration = Duration::from_millis(500);
+/// How long a peer's first messages wait for a reading of its clock.
+const FIRST_READING_WAIT: Duration = Duration::from_secs(1);
 
 /// The response to `GET /raft/probing`.
 #[derive(Debug, Serialize, Deserialize)]
@@ -84,6 +86,17 @@ impl PingSchedule {
     }
 }
 
+/// Waits until a ping has read the peer's system clock, but at most [`FIRST_READING_WAIT`].
+///
+/// A member calls this before it accepts the peer's messages. Otherwise it could win an election
+/// while it knows only its own clock. If that clock were ahead, keys with an absolute deadline would
+/// expire early.
+pub async fn wait_for_clock(peer: &Peer) {
+    if timeout(FIRST_READING_WAIT, peer.first_clock_reading.cancelled()).await.is_err() {
+        tracing::debug!(peer = peer.id.0, "accepting the peer's messages without a reading of its clock");
+    }
+}
+
 /// Pings a peer every [`PING_INTERVAL`] and when it connects, until the task is cancelled.
 pub async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
     let label = metrics::PeerLabel { peer: peer.id.0 };
@@ -119,9 +132,13 @@ pub async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
         let drift = drift_seconds(local_micros, ping.unix_micros, round_trip);
         peer.record_round_trip(round_trip, &shared.metrics);
         peer.record_secrets(ping.secrets);
+        let unix_time = Duration::from_micros(ping.unix_micros);
         if round_trip <= CLOCK_ROUND_TRIP_MAX {
-            peer.record_system_clock(Duration::from_micros(ping.unix_micros) + round_trip / 2);
+            peer.record_system_clock(unix_time + round_trip / 2);
             schedule.pinged = digests;
+        } else if peer.system_clock().is_none() {
+            // An imprecise reading still outvotes a wrong clock. This one can only be behind.
+            peer.record_system_clock(unix_time);
         }
 
         let Some(is_drifting) = exceeds_limit(drift, round_trip) else { continue };

@@ -57,6 +57,8 @@ pub struct Peer {
     pub connect_now: Notify,
     /// Wakes the task that pings the peer.
     pub ping_now: Notify,
+    /// Cancelled once a ping has read the peer's system clock.
+    pub first_clock_reading: CancellationToken,
     /// The pool of idle connections.
     pub idle: Mutex<Vec<SendRequest<Full<Bytes>>>>,
     /// A connection that the peer has opened for this member's next request.
@@ -172,6 +174,7 @@ impl Peer {
             timings: Mutex::default(),
             connect_now: Notify::new(),
             ping_now: Notify::new(),
+            first_clock_reading: CancellationToken::new(),
             idle: Mutex::default(),
             reverse_slot: ConnectionSlot::default(),
             hinted_slot: ConnectionSlot::default(),
@@ -513,6 +516,7 @@ impl Peer {
 
     pub fn record_system_clock(&self, unix_time: Duration) {
         self.health.lock().system_clock = Some((unix_time, Instant::now()));
+        self.first_clock_reading.cancel();
     }
 
     /// Estimates the peer's current Unix time: the result of the last ping, plus the time since.

@@ -27,6 +27,15 @@ async fn members_exchange_messages_in_both_directions() {
     two.close().await;
 }
 
+/// The first message may be the vote that makes this member the leader.
+#[tokio::test]
+async fn peer_clock_is_known_before_its_first_message() {
+    let (mut one, two) = pair().await;
+    two.send(vec![message(2, 1, MessageType::MsgRequestVoteResponse, 0)]);
+    one.message().await;
+    assert_eq!(one.transport.system_clocks().len(), 2);
+}
+
 #[tokio::test]
 async fn appends_arrive_in_order_and_once() {
     let (one, mut two) = pair().await;

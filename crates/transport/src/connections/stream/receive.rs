@@ -29,7 +29,7 @@ use crate::connections::dial::{
     connect_on, describe_error, dial, drive, handshake, is_connection_refused, is_handshake_failure,
 };
 use crate::connections::exchange::{trusted_rejection, verify_response};
-use crate::connections::reverse;
+use crate::connections::{ping, reverse};
 use crate::events::PeerEvent;
 use crate::protocol::codec::FrameDecoder;
 use crate::protocol::frame::FrameError;
@@ -247,7 +247,10 @@ async fn read(shared: &Shared, peer: &Peer, (control, entries): (OpenStream, Ope
     peer.set_stream_state(StreamState::Open, None);
     shared.events.send(PeerEvent::Accepted { peer: peer.id, leader: control.leader }).await;
 
-    let reading = Box::pin(read_both(shared, peer, control, entries));
+    let reading = Box::pin(async {
+        ping::wait_for_clock(peer).await;
+        read_both(shared, peer, control, entries).await
+    });
     let reading = peer.unless_restarted(reading).map(|(Ok(why) | Err(why))| why);
     // The peer may be unable to dial this member, so offer it reverse connections meanwhile.
     Ended::Broken(match route {
