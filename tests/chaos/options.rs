@@ -167,7 +167,7 @@ pub struct Options {
     #[arg(long, value_name = "PATH")]
     #[arg(conflicts_with_all = ["nodes", "minutes", "kills", "partitions", "only", "without", "all"])]
     pub upgrade_from: Option<String>,
-    /// Give the new binary of the upgrade a command format that only tests use. Needs a debug build
+    /// Hide the newest command format from the old binary of the upgrade. Needs a debug build
     #[arg(long, requires = "upgrade_from")]
     pub test_format: bool,
     /// Run the members of the upgrade with `raftkv etcd`

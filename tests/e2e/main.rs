@@ -9,6 +9,7 @@
 
 mod backups;
 mod cli;
+mod deadlines;
 mod disk;
 mod docs;
 mod embedding;

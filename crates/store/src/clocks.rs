@@ -1,4 +1,4 @@
-//! A separate type for each monotonic clock, so that mixing up two clocks is a compile error.
+//! A separate type for each clock, so that mixing up two clocks is a compile error.
 //! `docs/design/store/time.md` describes the rules of each clock.
 //!
 //! The clocks agree until the first outage. They then drift apart, because each clock skips a
@@ -6,6 +6,7 @@
 //!
 //! ```text
 //! cluster ──▶ store     State::time_at, State::time_back_at, State::clock_back_at
+//! Unix   ◀──▶ store     StoreTime::clock_at, StoreTime::unix_millis_at
 //! cluster ──▶ renewal   RenewalClock::now
 //! renewal ──▶ cluster   RenewalClock::cluster_instant_at
 //! ```
@@ -24,12 +25,31 @@ pub(crate) const ENTRY_INTERVAL_MILLIS_MIN: u64 = 3;
 /// longer gap means that the log could not commit an entry, so clients could not renew either.
 pub(crate) const GAP_MILLIS_MAX: u64 = ENTRY_INTERVAL_MILLIS_MAX + 1000;
 
+/// A reading of any one clock.
+pub trait Instant: Copy + Ord {
+    /// Returns the reading with this number of milliseconds.
+    fn from_millis(millis: u64) -> Self;
+
+    /// Returns the number of milliseconds.
+    fn millis(self) -> u64;
+}
+
 /// Defines the type of a clock's readings, in milliseconds. All its arithmetic saturates.
 macro_rules! instant {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
         #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
         pub struct $name(pub u64);
+
+        impl Instant for $name {
+            fn from_millis(millis: u64) -> Self {
+                Self(millis)
+            }
+
+            fn millis(self) -> u64 {
+                self.0
+            }
+        }
 
         impl $name {
             /// Returns the instant that is `millis` later.
@@ -56,13 +76,18 @@ instant! {
 }
 
 instant! {
-    /// A reading of the store's clock. All deadlines in the replicated state use this clock.
+    /// A reading of the store's clock. The deadlines of leases and relative TTLs use this clock.
     StoreInstant
 }
 
 instant! {
     /// A reading of the renewal clock. The deadlines in the leader's memory use this clock.
     RenewalInstant
+}
+
+instant! {
+    /// A reading of the cluster's Unix time. Absolute deadlines use this clock.
+    UnixInstant
 }
 
 impl ClusterInstant {
@@ -88,6 +113,16 @@ pub struct StoreTime {
 }
 
 impl StoreTime {
+    /// Returns the clock for absolute deadlines.
+    pub fn unix(self) -> UnixInstant {
+        UnixInstant(self.unix_millis)
+    }
+
+    /// Converts an absolute deadline to the store's clock. The result holds until the next outage.
+    pub fn clock_at(self, deadline: UnixInstant) -> StoreInstant {
+        self.clock.after(deadline.millis_since(self.unix())).before(self.unix().millis_since(deadline))
+    }
+
     /// Converts a deadline to Unix time.
     pub fn unix_millis_at(self, deadline: StoreInstant) -> u64 {
         deadline.0.saturating_add(self.unix_millis).saturating_sub(self.clock.0)

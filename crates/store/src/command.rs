@@ -27,7 +27,7 @@ pub use self::auth::{
 };
 pub(crate) use self::codec::{append_compact, from_bytes, hash, size_bytes, take_compact, to_bytes};
 pub use self::envelope::{DecodeError, Envelope};
-pub use self::format::{FORMAT, OPEN_LEASES_FORMAT};
+pub use self::format::{FORMAT, OPEN_LEASES_FORMAT, TTL_FORMAT};
 pub use self::journal::{JournalChange, JournalPosition};
 pub(crate) use self::range::quote_key;
 pub use self::range::{KeyRange, Order, OrderBy, Query};
@@ -268,7 +268,7 @@ pub enum LeaseOption {
     /// again.
     TtlMillis(u64),
     /// Like `TtlMillis`, but the key expires at this Unix time of the cluster. If that time has
-    /// passed, the key is deleted.
+    /// passed, the key is deleted. Before [`TTL_FORMAT`], the store converts the time to a TTL.
     UnixMillis(u64),
 }
 

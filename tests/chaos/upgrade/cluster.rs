@@ -4,17 +4,13 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use raftkv_client::Error;
 use serde_json::{Value, json};
 
 use super::member::{Member, Startup, Version};
-use crate::cluster::TIMEOUT;
-use crate::harness::{block_on, command, write_private};
+use crate::harness::{command, write_private};
 use crate::options::Options;
-use crate::run::poll;
 use crate::tools::stdout_of;
 
 pub const IDS: [u64; 3] = [1, 2, 3];
@@ -28,10 +24,8 @@ const VARIABLES: [(&str, &str); 4] = [
     ("RAFTKV_WAL_SEGMENT_BYTES", "16MiB"),
     ("RAFTKV_BACKUP_INTERVAL", "7s"),
 ];
-/// A transaction that puts this key needs the test format. The client library sends each put as one.
-const TEST_FORMAT_KEY: &str = "next-format";
-/// The client library repeats a rejected write for this long.
-const REJECTION_TIMEOUT: Duration = Duration::from_secs(1);
+/// With `--test-format`, the old binary knows only the formats before the newest one.
+const TEST_OLD_FORMAT: u8 = raftkv_store::command::TTL_FORMAT - 1;
 
 pub struct Cluster {
     pub members: Vec<Member>,
@@ -40,7 +34,7 @@ pub struct Cluster {
     new_binary: PathBuf,
     /// The newest command format that the old binary can apply.
     old_format: u64,
-    /// Whether the new binary acts as a later version. See `crates/store/src/command/format.rs`.
+    /// Whether the old binary acts as an earlier version. See `crates/store/src/command/format.rs`.
     has_test_format: bool,
     uses_etcd_flags: bool,
     worker_threads: usize,
@@ -105,8 +99,8 @@ impl Cluster {
     fn raftkv(&self, version: Version) -> Command {
         let mut raftkv = command(&self.binary(version));
         raftkv.current_dir(&self.home).env("RAFTKV_SECRET_FILE", "secret");
-        if self.has_test_format && version == Version::New {
-            raftkv.env("RAFTKV_TEST_NEXT_FORMAT", "1");
+        if self.has_test_format && version == Version::Old {
+            raftkv.env("RAFTKV_TEST_FORMAT_MAX", TEST_OLD_FORMAT.to_string());
         }
         raftkv
     }
@@ -211,30 +205,6 @@ impl Cluster {
         let status = self.raftkv(Version::New).env("RAFTKV_ENDPOINTS", self.urls()).arg("status").output()?;
         let notes = String::from_utf8(status.stderr)?;
         ensure!(notes.contains(&format!("upgrade is waiting for member {outdated}")), "status prints: {notes}");
-        Ok(())
-    }
-
-    /// Sends the command of the test format through each upgraded member. Until the last member is
-    /// upgraded, it must fail with an error that names an outdated one.
-    pub fn check_test_format(&self) -> anyhow::Result<()> {
-        if !self.has_test_format {
-            return Ok(());
-        }
-        let outdated = self.ids(Version::Old);
-        let names_outdated = |why: &str| outdated.iter().any(|id| why.contains(&format!("member {id} cannot apply")));
-        for id in self.ids(Version::New) {
-            let client = self.member(id).node.client();
-            let impatient = client.clone().timeout(REJECTION_TIMEOUT);
-            let what = format!("member {id} accepts the new command, or names one of {outdated:?}");
-            let is_accepted = poll(&what, TIMEOUT, || match block_on(impatient.put(TEST_FORMAT_KEY, "value")) {
-                Ok(_) => Some(true),
-                Err(Error::NotApplied(why)) if names_outdated(&why) => Some(false),
-                Err(_) => None,
-            })?;
-            let is_stored = block_on(client.get(TEST_FORMAT_KEY))?.is_some();
-            let is_right = is_accepted == outdated.is_empty() && is_stored == is_accepted;
-            ensure!(is_right, "member {id}, with {outdated:?} outdated: accepted {is_accepted}, stored {is_stored}");
-        }
         Ok(())
     }
 

@@ -12,7 +12,7 @@ use crate::clients::caches;
 use crate::cluster::TIMEOUT;
 use crate::harness::block_on;
 use crate::load;
-use crate::run::{Run, poll};
+use crate::run::{Login, Run, poll};
 
 /// How far each client's counter must grow after a step.
 const PROGRESS_MIN: u64 = 10;
@@ -28,6 +28,9 @@ const VALUE_BYTES: u64 = 1 << 20;
 /// A leader keeps as much of its WAL for a returning member as its state exceeds 32 MiB.
 const HISTORY_VALUES: u64 = 40;
 const LARGE_KEY: &str = "large";
+/// A new TTL shares a value of this size instead of copying it.
+const KEPT_VALUE_BYTES: usize = 1000;
+const FUTURE_UNIX_SECONDS: i64 = 4_000_000_000;
 
 /// One action of the operator. The numbers are member IDs.
 #[derive(Debug, Clone, Copy)]
@@ -123,11 +126,33 @@ impl Operator<'_> {
         }
         self.wait_for_progress()?;
         self.cluster.check_members()?;
-        self.cluster.check_test_format()?;
+        self.write_in_newest_format()?;
         for member in &self.cluster.members {
             let url = member.node.endpoint();
             block_on(self.users.check(&url))?;
             block_on(self.locks.check(&self.users.app(&url)?))?;
+        }
+        Ok(())
+    }
+
+    /// Sends commands through each member that get the newest format once all members are upgraded.
+    /// They must succeed before that too. If they had the newest format too early, or the same
+    /// format with new rules, an old member would stop or diverge.
+    fn write_in_newest_format(&self) -> anyhow::Result<()> {
+        let Login { user, password, .. } = &self.users.login;
+        let key = format!("{}session", overload::PREFIX);
+        for member in self.run.members() {
+            let write = || {
+                let mut redis = redis::Client::open(("127.0.0.1", member.redis_port))?.get_connection()?;
+                redis.set_read_timeout(Some(TIMEOUT))?;
+                let mut commands = redis::pipe();
+                commands.cmd("AUTH").arg(user).arg(password).ignore();
+                commands.set(&key, "v".repeat(KEPT_VALUE_BYTES)).ignore();
+                commands.expire_at(&key, FUTURE_UNIX_SECONDS).strlen(&key).query::<(bool, usize)>(&mut redis)
+            };
+            let what = format!("member {} sets an absolute deadline", member.id);
+            let replies = poll(&what, TIMEOUT, || write().ok())?;
+            ensure!(replies == (true, KEPT_VALUE_BYTES), "{what}: {replies:?}");
         }
         Ok(())
     }

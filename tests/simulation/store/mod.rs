@@ -312,9 +312,11 @@ fn check(state: &State, model: &StoreModel) {
     assert!(model.leases.iter().all(|(id, lease)| state.leases().opening(*id) == lease.opening), "{:?}", model.leases);
     for (key, found) in &model.newest {
         let query = Query { keys_only: true, ..Query::new(KeyRange::One(key[..].into())) };
-        let expected = state.leases().deadline(found.revisions.lease);
         let expiry = state.leases().expiry(found.revisions.lease);
         assert_eq!(state.read(&query, 10, &work_limit).map(|page| page.expiry), Ok(expiry), "{key:?}");
+        let absolute = model.leases.get(&found.revisions.lease).and_then(|lease| lease.absolute_deadline);
+        let absolute = absolute.map(|deadline| model.time.clock.after(deadline).before(model.time.unix_millis));
+        let expected = absolute.or(state.leases().deadline(found.revisions.lease));
         let deadline = expected.unwrap_or(StoreInstant(u64::MAX));
         assert!(!state.is_overdue(key, deadline), "{key:?}");
         assert_eq!(state.is_overdue(key, deadline.after(1)), expected.is_some(), "{key:?}");
@@ -387,7 +389,7 @@ fn check_replay(backup: &State, state: &State, model: &StoreModel, times: &BTree
     // Only the TTLs of keys keep their deadlines.
     let leases = |state: &State| {
         let leases = state.leases().iter();
-        Vec::from_iter(leases.map(|(id, lease)| (id, lease.ttl_millis, lease.is_of_key.then_some(lease.deadline))))
+        Vec::from_iter(leases.map(|(id, lease)| (id, lease.ttl_millis, lease.is_of_key.then_some(lease))))
     };
     assert_eq!(leases(&restore(None)), leases(state));
 }
@@ -411,6 +413,8 @@ fn check_steps(threshold_seed: Option<u64>, steps: &[Step]) {
             store = restored.into();
             continue;
         };
+        // The cluster is upgraded after a few steps.
+        let envelope = Envelope { has_ttl_format: counter > 12, ..envelope };
         let is_transferred = matches!(step, Step::Election { is_transferred: true, .. });
         let (mut results, before) = (Results::new(), model.revision);
         // The store defers what is too much work for an ordinary envelope.

@@ -51,7 +51,7 @@ const SCRIPT_SEED: u64 = 104;
 /// The newest command format of the older simulated version, which only supports plain writes and
 /// the limit of the history. No release has this format.
 pub const OLD_FORMAT: u32 = raftkv_store::command::FORMAT as u32 - 1;
-const NEW_FORMAT: u32 = raftkv_store::command::OPEN_LEASES_FORMAT as u32;
+const NEW_FORMAT: u32 = raftkv_store::command::TTL_FORMAT as u32;
 
 /// Returns the format of a command, as if all others were new.
 fn format(command: &[u8]) -> Option<u32> {

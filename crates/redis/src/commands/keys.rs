@@ -85,7 +85,7 @@ fn expiry(arguments: &[Bytes], unit_millis: u64, convert: fn(StoreInstant, Store
         Frame::Integer(match page.expiry {
             Some(expiry) => {
                 let now = context.now();
-                let millis = convert(expiry.deadline(now.clock), now).saturating_add(unit_millis / 2);
+                let millis = convert(expiry.deadline(now), now).saturating_add(unit_millis / 2);
                 i64::try_from(millis / unit_millis).unwrap_or(i64::MAX)
             }
             // Redis replies -2 for a missing key, and -1 for a key without a TTL.

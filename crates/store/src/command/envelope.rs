@@ -6,7 +6,7 @@ use raftkv_log::{COMMAND_BYTES_MAX, Space};
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
-use super::format::{self, FORMAT};
+use super::format::{self, FORMAT, TTL_FORMAT};
 use super::{Command, Identity, codec};
 
 /// Commands that run one after the other. Each succeeds or fails alone, at a revision of its own.
@@ -30,6 +30,9 @@ pub struct Envelope<'a> {
     pub is_long: bool,
     /// The commands, in order.
     pub commands: SmallVec<[Command<'a>; 1]>,
+    /// Whether the envelope has [`TTL_FORMAT`]. The format byte holds this field.
+    #[serde(skip)]
+    pub has_ttl_format: bool,
 }
 
 /// Why this version cannot apply an envelope from the log. The member stops without applying the
@@ -55,10 +58,20 @@ impl<'a> Envelope<'a> {
     /// Encodes the envelope for the log. Returns `None` if the envelope exceeds a limit, because
     /// the members would refuse to decode it.
     pub fn encode(&self) -> Option<Bytes> {
+        self.encode_as(self.has_ttl_format)
+    }
+
+    /// Like [`Envelope::encode`], in the best format for a cluster that uses `cluster_format`.
+    pub(crate) fn encode_for(&self, cluster_format: u32) -> Option<Bytes> {
+        self.encode_as(cluster_format >= TTL_FORMAT.into() && format::prefers_ttl_format(&self.commands))
+    }
+
+    fn encode_as(&self, has_ttl_format: bool) -> Option<Bytes> {
         if !self.is_valid() {
             return None;
         }
-        let bytes = codec::to_bytes(&(format::required_by(&self.commands), self));
+        let number = if has_ttl_format { TTL_FORMAT } else { format::required_by(&self.commands) };
+        let bytes = codec::to_bytes(&(number, self));
         if bytes.len() > COMMAND_BYTES_MAX {
             return None;
         }
@@ -71,8 +84,10 @@ impl<'a> Envelope<'a> {
         match bytes {
             [number @ ..FORMAT, ..] => Err(DecodeError::OlderFormat(*number)),
             [number, ..] if *number > format::newest() => Err(DecodeError::NewerFormat(*number)),
-            [_, body @ ..] => match codec::from_bytes::<Self>(body) {
-                Some(envelope) if envelope.is_valid() => Ok(envelope),
+            [number, body @ ..] => match codec::from_bytes::<Self>(body) {
+                Some(envelope) if envelope.is_valid() => {
+                    Ok(Envelope { has_ttl_format: *number >= TTL_FORMAT, ..envelope })
+                }
                 Some(_) | None => Err(DecodeError::Unknown),
             },
             [] => Err(DecodeError::Unknown),

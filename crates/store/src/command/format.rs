@@ -3,14 +3,16 @@
 //! A version that adds a command gives that command a new format number. The leader rejects such
 //! commands until all members are upgraded.
 //!
-//! To test this before such a version exists, a debug build acts as the next version if
-//! `RAFTKV_TEST_NEXT_FORMAT` is set. Its new command is a transaction that puts the key
-//! `next-format`.
+//! Format 15 adds no command, but changes what some puts do. A member gives them that format once
+//! the cluster uses it, and the older format until then.
+//!
+//! To test an upgrade with one binary, a debug build acts as an older version if
+//! `RAFTKV_TEST_FORMAT_MAX` names that version's format.
 
 use std::env;
 use std::sync::LazyLock;
 
-use super::{AuthChange, Block, Command, Op};
+use super::{AuthChange, Block, Command, LeaseOption, Op};
 
 /// The format of version 0.3. Lower formats were never released.
 pub const FORMAT: u8 = 13;
@@ -18,18 +20,31 @@ pub const FORMAT: u8 = 13;
 /// The format of version 0.5, which opens and closes leases.
 pub const OPEN_LEASES_FORMAT: u8 = 14;
 
+/// The format of version 0.8. From the first envelope in this format on, the store follows two new
+/// rules:
+///
+/// - A key with [`LeaseOption::UnixMillis`] expires by Unix time, and not by the store's clock.
+/// - A put without a value shares the bytes of the previous version instead of copying them.
+pub const TTL_FORMAT: u8 = 15;
+
 /// Returns the newest format that this process can apply.
 pub fn newest() -> u8 {
-    static ACTS_AS_NEXT_VERSION: LazyLock<bool> = LazyLock::new(|| env::var_os("RAFTKV_TEST_NEXT_FORMAT").is_some());
-    if cfg!(debug_assertions) && *ACTS_AS_NEXT_VERSION { OPEN_LEASES_FORMAT + 1 } else { OPEN_LEASES_FORMAT }
+    static TEST_MAX: LazyLock<Option<u8>> = LazyLock::new(|| {
+        let number = env::var("RAFTKV_TEST_FORMAT_MAX").ok()?;
+        Some(number.parse().expect("RAFTKV_TEST_FORMAT_MAX is a number"))
+    });
+    if cfg!(debug_assertions) { TEST_MAX.unwrap_or(TTL_FORMAT) } else { TTL_FORMAT }
 }
 
 /// Returns the oldest format that has all of these commands.
 pub fn required_by(commands: &[Command<'_>]) -> u8 {
-    if newest() > OPEN_LEASES_FORMAT && commands.iter().any(is_test_command) {
-        return newest();
-    }
     commands.iter().map(format_of_command).fold(FORMAT, u8::max)
+}
+
+/// Returns whether the rules of [`TTL_FORMAT`] affect any of these commands.
+pub fn prefers_ttl_format(commands: &[Command<'_>]) -> bool {
+    let mut ops = commands.iter().flat_map(Command::blocks).flat_map(Block::ops);
+    ops.any(|op| matches!(op, Op::Put { value: None, .. } | Op::Put { lease: LeaseOption::UnixMillis(_), .. }))
 }
 
 /// Returns the format that has introduced a command.
@@ -85,9 +100,4 @@ fn format_of_auth_change(change: &AuthChange) -> u8 {
         | AuthChange::GrantPermission { .. }
         | AuthChange::RevokePermission { .. } => FORMAT,
     }
-}
-
-fn is_test_command(command: &Command<'_>) -> bool {
-    let mut operations = command.blocks().iter().flat_map(|block| &block.then);
-    operations.any(|op| matches!(op, Op::Put { key, .. } if **key == *b"next-format"))
 }

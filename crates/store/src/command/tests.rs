@@ -219,7 +219,7 @@ fn fields_of_commands_keep_their_format() {
 
 #[test]
 fn unknown_command_is_not_skipped() {
-    assert_eq!(Envelope::decode(&[OPEN_LEASES_FORMAT + 1, 0]), Err(DecodeError::NewerFormat(OPEN_LEASES_FORMAT + 1)));
+    assert_eq!(Envelope::decode(&[TTL_FORMAT + 1, 0]), Err(DecodeError::NewerFormat(TTL_FORMAT + 1)));
     assert_eq!(Envelope::decode(&[FORMAT - 1, 0]), Err(DecodeError::OlderFormat(FORMAT - 1)));
     let known = forge(&Command::Alarm { member: None }.into());
     let (trailing, mut unknown) = ([&known[..], &[0]].concat(), known.clone());

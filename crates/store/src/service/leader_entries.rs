@@ -5,13 +5,14 @@
 
 use std::time::Duration;
 
-use raftkv_log::Handle;
+use raftkv_log::{Failure, Handle, Rejection};
 use tokio::time::sleep;
 use tracing::{debug, info};
 
 use super::check_timer::CheckTimer;
 use crate::command::{Command, Envelope};
 use crate::settings::HISTORY_BYTES;
+use crate::state::State;
 use crate::state_machine::Store;
 
 /// The delay after a failed write or read barrier.
@@ -77,6 +78,26 @@ async fn limit_history(log: &Handle<Store>) {
         let from_bytes = history_limit(log);
         info!(from_bytes, to_bytes = history_bytes_max, "changing the history size limit");
         propose(log, Command::Settings { history_bytes_max }.into()).await;
+    }
+}
+
+/// Writes a clock entry if an absolute deadline has passed during an outage. Any member calls this
+/// after a read barrier, because the read could otherwise overtake the leader's own clock entry.
+pub async fn expire_missed_deadlines(log: &Handle<Store>) -> Result<(), Rejection> {
+    let has_missed_deadline = |state: &State| {
+        // The first check spares most reads the locks of the clock and the term.
+        state.leases().absolute_deadlines().first().is_some()
+            && state.has_missed_deadline(log.leadership().term, log.now())
+    };
+    if !log.read_stale(|store| store.loaded().is_ok_and(has_missed_deadline)) {
+        return Ok(());
+    }
+    // The box keeps this rare write from enlarging the future of every read.
+    match Box::pin(log.write(Envelope::default().encode().expect("the envelope is small"))).await {
+        // Nothing expires on a disk without any space, and reads must go on there.
+        Ok(_) | Err(Failure::Rejected(Rejection::DiskFull { .. })) => Ok(()),
+        Err(Failure::Rejected(rejection)) => Err(rejection),
+        Err(Failure::Unknown) => Err(Rejection::NoLeader),
     }
 }
 

@@ -318,6 +318,7 @@ impl Service {
     /// if there is no leader within the request timeout, or if this member does not catch up.
     pub async fn caught_up(&self) -> std::result::Result<(), Error> {
         self.log.barrier().await.map_err(Error::NotApplied)?;
+        leader_entries::expire_missed_deadlines(&self.log).await.map_err(Error::NotApplied)?;
         self.bootstrap_auth().await?;
         // Load before storing: every read runs this, and must not write to a shared cache line.
         if self.lacks_users.load(Ordering::Acquire) {

@@ -9,6 +9,7 @@
 //! Time, Revision, Lease, Key
 //! ```
 
+use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -18,7 +19,8 @@ use raftkv_log::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::leases::Lease;
-use crate::clocks::StoreInstant;
+use super::map::value::Revisions;
+use crate::clocks::{StoreInstant, UnixInstant};
 use crate::command::{self, AuthChange, JournalPosition};
 
 /// The open block is sealed at this size. The limit bounds how much a write must copy while a clone
@@ -39,7 +41,7 @@ pub(crate) enum JournalRecord<'a> {
         #[serde(with = "serde_bytes")]
         key: &'a [u8],
         #[serde(borrow, with = "serde_bytes")]
-        packed: Option<&'a [u8]>,
+        packed: Option<Cow<'a, [u8]>>,
     },
     /// A lease was created, or a single-key lease was renewed.
     Lease { id: u64, lease: Lease, owner: &'a str },
@@ -47,6 +49,14 @@ pub(crate) enum JournalRecord<'a> {
     LeaseEnd(u64),
     /// The users or the roles have changed.
     Auth(Box<AuthChange>),
+    /// A key has kept its value, and has these revisions now. Since command format 15.
+    KeptValue {
+        #[serde(with = "serde_bytes")]
+        key: &'a [u8],
+        revisions: Revisions,
+    },
+    /// Like `Lease`, for a single-key lease with an absolute deadline. Since command format 15.
+    AbsoluteLease { id: u64, lease: Lease, deadline: UnixInstant },
 }
 
 /// A queue of encoded records. A clone is cheap.
@@ -159,6 +169,8 @@ impl Journal {
                 JournalRecord::Revision(revision, _) if !is_later => found = Some(revision),
                 JournalRecord::Revision(..)
                 | JournalRecord::Key { .. }
+                | JournalRecord::KeptValue { .. }
+                | JournalRecord::AbsoluteLease { .. }
                 | JournalRecord::Lease { .. }
                 | JournalRecord::LeaseEnd(_)
                 | JournalRecord::Auth(_) => {}
@@ -173,8 +185,9 @@ impl Journal {
         while !records.is_empty() {
             match command::take_compact(&mut records)? {
                 JournalRecord::Revision(next, _) => revision = next,
-                JournalRecord::Key { key, .. } => visit(key, revision),
+                JournalRecord::Key { key, .. } | JournalRecord::KeptValue { key, .. } => visit(key, revision),
                 JournalRecord::Time { .. }
+                | JournalRecord::AbsoluteLease { .. }
                 | JournalRecord::Lease { .. }
                 | JournalRecord::LeaseEnd(_)
                 | JournalRecord::Auth(_) => {}
@@ -294,7 +307,7 @@ mod tests {
     }
 
     fn append(journal: &mut Journal, key: u8) -> JournalPosition {
-        let record = JournalRecord::Key { key: &[key], packed: Some(VALUE) };
+        let record = JournalRecord::Key { key: &[key], packed: Some(VALUE.into()) };
         journal.append([record].into_iter(), JournalPosition::default());
         journal.end()
     }
@@ -330,7 +343,7 @@ mod tests {
     #[test]
     fn large_command_fills_equal_blocks_or_none() {
         let mut journal = recording(4 * BLOCK_BYTES.normal as u64);
-        let records = || (0..10).map(|_| JournalRecord::Key { key: b"k", packed: Some(VALUE) });
+        let records = || (0..10).map(|_| JournalRecord::Key { key: b"k", packed: Some(VALUE.into()) });
         journal.append(records(), JournalPosition::default());
         assert_eq!(Vec::from_iter(journal.sealed.iter().map(Bytes::len)), [BLOCK_BYTES.normal; 3]);
 

@@ -6,12 +6,14 @@
 //! every lease.
 //!
 //! A key with a TTL has a *single-key lease*, which other keys cannot share and elections do not
-//! extend.
+//! extend. If the client has named an *absolute deadline*, that lease expires by Unix time, which
+//! counts outages too.
 //!
 //! A lease is *open* while the leader renews it in memory. An open lease has no deadline in the
 //! replicated state, and cannot expire until it is *closed*. It is closed by a command from the
 //! leader, or by the first entry of the next term.
 
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -20,8 +22,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::map::deadlines::{Deadlines, prefixed, split};
 use super::map::key::Key;
 use super::map::relocation::{Defragment, Relocate};
-use super::map::tree::{Count, Countable, Seek, Tree};
-use crate::clocks::StoreInstant;
+use super::map::tree::{Count, Countable, Seek, SubtreeSummary, Tree};
+use crate::clocks::{StoreInstant, StoreTime, UnixInstant};
 
 /// Memory for a lease, and for each of its keys besides the name.
 pub(super) const LEASE_BYTES: u64 = 128;
@@ -47,6 +49,9 @@ pub struct Lease {
     pub term: u64,
     /// The grace period that `deadline` already includes.
     pub grace_millis: u32,
+    /// The absolute deadline, which takes the place of `deadline`. The journal stores it separately.
+    #[serde(skip)]
+    pub(super) unix_millis: Option<NonZeroU64>,
 }
 
 impl Lease {
@@ -57,7 +62,27 @@ impl Lease {
 
     /// Returns the time to live of a key that is written at the time `now`. No election extends it.
     pub fn of_key(ttl_millis: u64, now: StoreInstant) -> Self {
-        Lease { ttl_millis, is_of_key: true, deadline: now.after(ttl_millis), term: u64::MAX, grace_millis: 0 }
+        let deadline = now.after(ttl_millis);
+        Lease { ttl_millis, is_of_key: true, deadline, term: u64::MAX, grace_millis: 0, unix_millis: None }
+    }
+
+    /// Returns this lease with an absolute deadline.
+    pub(super) fn until(self, deadline: UnixInstant) -> Self {
+        Lease { unix_millis: NonZeroU64::new(deadline.0), ..self }
+    }
+
+    /// Returns the absolute deadline, if the lease has one.
+    pub fn absolute_deadline(self) -> Option<UnixInstant> {
+        self.unix_millis.map(|millis| UnixInstant(millis.get()))
+    }
+
+    /// Returns the deadline as seen at `now`, without pending grace.
+    pub fn deadline_at(self, now: StoreTime) -> StoreInstant {
+        self.absolute_deadline().map_or(self.deadline, |deadline| now.clock_at(deadline))
+    }
+
+    fn has_passed(self, now: StoreTime) -> bool {
+        self.absolute_deadline().map_or(self.deadline < now.clock, |deadline| deadline < now.unix())
     }
 }
 
@@ -67,22 +92,25 @@ impl Lease {
 pub enum Expiry {
     /// The lease expires at this time, unless it is renewed.
     At { deadline: StoreInstant },
+    /// The lease expires at this Unix time.
+    Absolute { deadline: UnixInstant },
     /// The lease is open, so only the leader knows its deadline.
     Open { ttl_millis: u64 },
 }
 
 impl Expiry {
     /// Returns the deadline as seen at `now`. An open lease has its full TTL.
-    pub fn deadline(self, now: StoreInstant) -> StoreInstant {
+    pub fn deadline(self, now: StoreTime) -> StoreInstant {
         match self {
             Expiry::At { deadline } => deadline,
-            Expiry::Open { ttl_millis } => now.after(ttl_millis),
+            Expiry::Absolute { deadline } => now.clock_at(deadline),
+            Expiry::Open { ttl_millis } => now.clock.after(ttl_millis),
         }
     }
 
     /// Returns the time from `now` to the deadline.
-    pub fn left_millis(self, now: StoreInstant) -> u64 {
-        self.deadline(now).millis_since(now)
+    pub fn left_millis(self, now: StoreTime) -> u64 {
+        self.deadline(now).millis_since(now.clock)
     }
 }
 
@@ -113,8 +141,9 @@ pub struct Leases {
     counts: Tree<u32>,
     /// The length of the names in `keys` and `owners`.
     name_bytes: u64,
-    /// The deadlines of the leases that are not open.
+    /// The deadlines of the leases that are neither open nor absolute.
     deadlines: Deadlines,
+    absolute_deadlines: Deadlines<UnixInstant>,
     /// The *opening* of each open lease, by ID: the index of the entry that has opened it.
     openings: Tree<u64>,
     /// The IDs of the open leases, each prefixed with its opening.
@@ -166,19 +195,22 @@ impl Leases {
         if self.opening(id).is_some() {
             return Some(Expiry::Open { ttl_millis: lease.ttl_millis });
         }
+        if let Some(deadline) = lease.absolute_deadline() {
+            return Some(Expiry::Absolute { deadline });
+        }
         let deadline = lease.deadline.after(self.pending_grace_millis(lease).into());
         Some(Expiry::At { deadline })
     }
 
-    /// Like [`Leases::expiry`], but returns `None` for an open lease.
+    /// Like [`Leases::expiry`], but returns `None` for an open lease or an absolute deadline.
     pub fn deadline(&self, id: u64) -> Option<StoreInstant> {
         if let Expiry::At { deadline } = self.expiry(id)? { Some(deadline) } else { None }
     }
 
     /// Returns whether a lease's deadline has passed. The lease must then get its pending grace
     /// period, or expire if it has none.
-    pub fn is_due(&self, id: u64, now: StoreInstant) -> bool {
-        self.get(id).is_some_and(|lease| lease.deadline < now) && self.opening(id).is_none()
+    pub fn is_due(&self, id: u64, now: StoreTime) -> bool {
+        self.get(id).is_some_and(|lease| lease.has_passed(now)) && self.opening(id).is_none()
     }
 
     /// Returns the index of the entry that has opened a lease, if the lease is open.
@@ -228,9 +260,20 @@ impl Leases {
         }
     }
 
+    /// Adds a lease to the deadlines of its clock.
+    fn schedule(&mut self, id: u64, lease: Lease) {
+        match lease.absolute_deadline() {
+            Some(deadline) => self.absolute_deadlines.add(&id.to_be_bytes(), deadline),
+            None => self.deadlines.add(&id.to_be_bytes(), lease.deadline),
+        }
+    }
+
     /// Removes a lease from the open leases if it is open, and otherwise from the deadlines.
     fn unschedule(&mut self, id: u64, lease: Lease) {
         let id = id.to_be_bytes();
+        if let Some(deadline) = lease.absolute_deadline() {
+            return self.absolute_deadlines.remove(&id, deadline);
+        }
         match self.openings.remove(&id) {
             Some(opening) => self.opening_order.remove(&prefixed(opening, &id)).expect("both have the open leases"),
             None => self.deadlines.remove(&id, lease.deadline),
@@ -305,7 +348,7 @@ impl Leases {
     /// Adds a lease with a new ID.
     pub fn add(&mut self, id: u64, lease: Lease) {
         self.leases.insert(Key::from(&id.to_be_bytes()[..]), lease);
-        self.deadlines.add(&id.to_be_bytes(), lease.deadline);
+        self.schedule(id, lease);
     }
 
     /// Returns the user that has granted a lease, if authentication was on.
@@ -340,13 +383,17 @@ impl Leases {
     pub fn replace(&mut self, id: u64, lease: Lease) {
         let old = std::mem::replace(self.leases.get_mut(&id.to_be_bytes()).expect("the caller has found it"), lease);
         self.unschedule(id, old);
-        self.deadlines.add(&id.to_be_bytes(), lease.deadline);
+        self.schedule(id, lease);
     }
 
     /// Removes a lease without keys.
     pub fn remove(&mut self, id: u64) {
         assert!(self.keys(id).next().is_none(), "lease {id} has keys");
-        let lease = self.leases.remove(&id.to_be_bytes()).expect("the lease exists");
+        self.remove_found(id, self.get(id).expect("the lease exists"));
+    }
+
+    fn remove_found(&mut self, id: u64, lease: Lease) {
+        self.leases.remove_existing(&id.to_be_bytes(), Count::of(&lease));
         if let Some(owner) = self.owners.remove(&id.to_be_bytes()) {
             self.name_bytes -= owner.len() as u64;
             // A user's count is removed with the last lease, and decremented otherwise.
@@ -364,39 +411,50 @@ impl Leases {
 
     /// Detaches a key from its lease, and removes a single-key lease.
     pub fn detach(&mut self, id: u64, key: &[u8]) {
-        let removed = self.keys.remove(&prefixed(id, key));
-        assert!(removed.is_some(), "the key has the lease {id}");
+        self.keys.remove_existing(&prefixed(id, key), ());
         self.name_bytes -= key.len() as u64;
-        if self.get(id).is_some_and(|lease| lease.is_of_key) {
-            self.remove(id);
+        if let Some(lease) = self.get(id).filter(|lease| lease.is_of_key) {
+            self.remove_found(id, lease);
         }
     }
 
-    /// Returns the earliest overdue lease.
-    pub fn first_overdue(&self, now: StoreInstant) -> Option<u64> {
-        self.deadlines.first_overdue(now).map(|id| id_of(&id))
+    /// Returns whether any lease is overdue.
+    pub fn has_overdue(&self, now: StoreTime) -> bool {
+        self.deadlines.has_overdue(now.clock) || self.absolute_deadlines.has_overdue(now.unix())
+    }
+
+    /// Returns the earliest overdue lease. Absolute deadlines come first.
+    pub fn first_overdue(&self, now: StoreTime) -> Option<u64> {
+        let absolute = self.absolute_deadlines.first_overdue(now.unix());
+        absolute.or_else(|| self.deadlines.first_overdue(now.clock)).map(|id| id_of(&id))
     }
 
     /// Returns the ID of each overdue lease, followed by its keys. The number of items estimates
     /// the work of expiring those leases.
-    pub fn overdue(&self, now: StoreInstant) -> impl Iterator<Item = &[u8]> {
-        self.deadlines.overdue(now).flat_map(|id| std::iter::once(id).chain(self.keys(id_of(id))))
+    pub fn overdue(&self, now: StoreTime) -> impl Iterator<Item = &[u8]> {
+        let ids = self.absolute_deadlines.overdue(now.unix()).chain(self.deadlines.overdue(now.clock));
+        ids.flat_map(|id| std::iter::once(id).chain(self.keys(id_of(id))))
     }
 
     /// Returns the trees that grow with the number of leases.
-    pub(super) fn trees(&mut self) -> [&mut dyn Defragment; 6] {
+    pub(super) fn trees(&mut self) -> [&mut dyn Defragment; 7] {
         [
             &mut self.leases,
             &mut self.keys,
             &mut self.owners,
             &mut self.openings,
             self.deadlines.tree(),
+            self.absolute_deadlines.tree(),
             &mut self.opening_order,
         ]
     }
 
     pub fn deadlines(&self) -> &Deadlines {
         &self.deadlines
+    }
+
+    pub fn absolute_deadlines(&self) -> &Deadlines<UnixInstant> {
+        &self.absolute_deadlines
     }
 }
 
@@ -439,7 +497,8 @@ mod tests {
             leases.on_election(term, 6000);
             assert_eq!(leases.deadline(7), Some(StoreInstant(deadline)));
             leases.apply_grace(7);
-            assert_eq!([deadline, deadline + 1].map(|now| leases.overdue(StoreInstant(now)).count()), [0, 2]);
+            let times = [deadline, deadline + 1].map(|now| StoreTime { clock: StoreInstant(now), unix_millis: 0 });
+            assert_eq!(times.map(|now| leases.overdue(now).count()), [0, 2]);
         }
         leases.begin_new_cluster();
         leases.on_election(1, 6000);

@@ -71,9 +71,9 @@ pub use self::leases::{Expiry, Lease};
 use self::map::key::Key;
 pub use self::map::relocation::Defragmentation;
 use self::map::tree::{Count, Max, Tree};
-use self::map::value::Value;
 pub(crate) use self::map::value::{COPIED_VALUE_BYTES_MAX, hash};
 pub use self::map::value::{KeyValue, Revisions};
+use self::map::value::{Value, hash_with};
 pub(crate) use self::observer::Observer;
 pub(crate) use self::queries::list::SavedVersions;
 pub use self::queries::past::{HistoryCursor, HistoryPage, HistoryQuery, Moment, OldestMoment, PastChange};
@@ -141,6 +141,9 @@ pub struct State {
     /// The time and the term of the last entry that had a time.
     log_time: Timestamp,
     time_term: u64,
+    /// Whether the store has applied an envelope in [`TTL_FORMAT`](command::TTL_FORMAT), and
+    /// follows its rules.
+    has_ttl_format: bool,
     /// The member for which an operator has raised the `NOSPACE` alarm.
     alarm: Option<MemberId>,
     /// The outcome of scheduled backups. The store does not interpret it.
@@ -199,7 +202,7 @@ impl State {
             Some(entry) => {
                 let (before, old_value) = entry.parts();
                 let revisions = before.next(revision);
-                let old_hash = hash(key, old_value, before);
+                let old_hash = hash_with(key, entry.bytes_hash(), before);
                 let new_hash = hash(key, value, revisions);
                 self.content_hash = self.content_hash.wrapping_sub(old_hash).wrapping_add(new_hash);
                 self.live_bytes = self.live_bytes + value.len() as u64 - old_value.len() as u64;
@@ -236,23 +239,29 @@ impl State {
         let mut old_lease = 0;
         let mut new_lease = 0;
         let mut previous = None;
-        if let Some((revisions, value)) = before.map(Value::parts) {
-            self.content_hash = self.content_hash.wrapping_sub(hash(key, value, revisions));
+        if let Some(before) = before {
+            let (revisions, value) = before.parts();
+            self.content_hash = self.content_hash.wrapping_sub(hash_with(key, before.bytes_hash(), revisions));
             self.live_bytes -= size_bytes(value);
             self.key_bytes -= key.len() as u64;
             old_lease = revisions.lease;
             previous = Some(revisions.modify);
         }
-        if let Some((revisions, value)) = after.map(Value::parts) {
-            self.content_hash = self.content_hash.wrapping_add(hash(key, value, revisions));
+        if let Some(after) = after {
+            let (revisions, value) = after.parts();
+            self.content_hash = self.content_hash.wrapping_add(hash_with(key, after.bytes_hash(), revisions));
             self.live_bytes += size_bytes(value);
             self.key_bytes += key.len() as u64;
             new_lease = revisions.lease;
         }
 
         let previous = previous.or_else(|| self.tombstones.remove(key)).unwrap_or(0);
-        self.history.begin(self.revision, key, previous, before);
-        self.history.end(after);
+        if let Some((before, after)) = before.zip(after).filter(|(_, after)| after.has_kept_bytes()) {
+            self.history.add_kept(self.revision, key, previous, [before, after]);
+        } else {
+            self.history.begin(self.revision, key, previous, before);
+            self.history.end(after);
+        }
         if after.is_none() {
             self.tombstones.insert(key.clone(), self.revision);
         }
@@ -480,6 +489,13 @@ impl State {
     /// Returns the approximate memory usage of the results that are stored for retries.
     pub fn stored_results_bytes(&self) -> u64 {
         self.stored_results.size_bytes()
+    }
+
+    /// Returns each stored result with the time at which it was written. A result that cannot be
+    /// decoded is `None`.
+    pub fn stored_results(&self) -> impl Iterator<Item = (StoreInstant, Option<CommandResult>)> {
+        let stored = self.stored_results.iter_from(0);
+        stored.map(|(_, stored)| (stored.deadline.before(KEPT_MILLIS), command::from_bytes(&stored.result)))
     }
 
     /// Returns when the oldest stored result was written.

@@ -88,7 +88,7 @@ async fn each_write_of_entry_gets_its_own_result() {
 fn leader_rejects_unknown_command() {
     let put = Command::Put { key: b"k", value: b"v" }.encode().unwrap();
     assert_eq!(Store::format(&put), Some(13));
-    assert_eq!(Store::format(&[15, 0]), None);
+    assert_eq!(Store::format(&[16, 0]), None);
 }
 
 /// Later writes do not change the snapshot, and another store continues from it.

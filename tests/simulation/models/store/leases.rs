@@ -35,6 +35,8 @@ pub struct Lease {
     /// Whether the lease is the TTL of a single key. Such a lease gets no grace.
     pub is_of_key: bool,
     pub deadline: StoreInstant,
+    /// The Unix time at which the lease expires, instead of `deadline`.
+    pub absolute_deadline: Option<u64>,
     /// The index of the entry that has opened the lease, while it is open.
     pub opening: Option<u64>,
     /// The grace of all elections since the last renewal.
@@ -46,7 +48,20 @@ pub struct Lease {
 impl Lease {
     fn new(ttl_millis: u64, is_of_key: bool, now: StoreTime) -> Self {
         let deadline = now.clock.after(ttl_millis);
-        Lease { ttl_millis, is_of_key, deadline, opening: None, total_grace_millis: 0, unused_grace_millis: 0 }
+        Lease {
+            ttl_millis,
+            is_of_key,
+            deadline,
+            absolute_deadline: None,
+            opening: None,
+            total_grace_millis: 0,
+            unused_grace_millis: 0,
+        }
+    }
+
+    /// Returns the order in which overdue leases expire. Absolute deadlines come first.
+    fn expiry_order(&self) -> (bool, u64) {
+        (self.absolute_deadline.is_none(), self.absolute_deadline.unwrap_or(self.deadline.0))
     }
 }
 
@@ -65,6 +80,14 @@ impl StoreModel {
     pub(super) fn grant_to_key(&mut self, ttl_millis: u64, now: StoreTime) -> u64 {
         let id = self.choose_lease();
         self.leases.insert(id, Lease::new(ttl_millis, true, now));
+        id
+    }
+
+    /// Like [`StoreModel::grant_to_key`], for a key that expires at a Unix time.
+    pub(super) fn grant_until(&mut self, unix_millis: u64, now: StoreTime) -> u64 {
+        let lease = Lease::new(unix_millis - now.unix_millis, true, now);
+        let id = self.choose_lease();
+        self.leases.insert(id, Lease { absolute_deadline: self.has_ttl_format.then_some(unix_millis), ..lease });
         id
     }
 
@@ -151,7 +174,17 @@ impl StoreModel {
     }
 
     fn is_overdue(&self, id: u64) -> bool {
-        self.leases.get(&id).is_some_and(|lease| lease.opening.is_none() && lease.deadline < self.time.clock)
+        self.leases.get(&id).is_some_and(|lease| match lease.absolute_deadline {
+            Some(unix_millis) => unix_millis < self.time.unix_millis,
+            None => lease.opening.is_none() && lease.deadline < self.time.clock,
+        })
+    }
+
+    /// Expires all leases whose absolute deadline has passed.
+    pub(super) fn expire_absolute(&mut self) {
+        while self.leases.iter().any(|(id, lease)| lease.absolute_deadline.is_some() && self.is_overdue(*id)) {
+            self.expire_oldest(1);
+        }
     }
 
     /// Expires overdue leases until this many keys are deleted. Each lease counts as at least one.
@@ -161,7 +194,7 @@ impl StoreModel {
                 .leases
                 .iter()
                 .filter(|(id, _)| self.is_overdue(**id))
-                .map(|(id, lease)| (lease.deadline, *id))
+                .map(|(id, lease)| (lease.expiry_order(), *id))
                 .min()
         {
             let keys_before = self.newest.len();

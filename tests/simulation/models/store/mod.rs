@@ -45,6 +45,8 @@ pub struct StoreModel {
     /// How many lease IDs the store has chosen.
     chosen_leases: u64,
     has_alarm: bool,
+    /// Whether an envelope had command format 15, which keeps absolute deadlines in Unix time.
+    has_ttl_format: bool,
     pub auth: AuthModel,
     /// By idempotency key.
     stored_results: BTreeMap<Vec<u8>, StoredResult>,
@@ -75,6 +77,7 @@ impl Default for StoreModel {
             leases: BTreeMap::new(),
             chosen_leases: 0,
             has_alarm: false,
+            has_ttl_format: false,
             auth: AuthModel::default(),
             stored_results: BTreeMap::new(),
         }
@@ -101,6 +104,9 @@ impl StoreModel {
     /// Advances the time to that of an entry, and expires as much as one entry may.
     pub fn begin_entry(&mut self, entry: &raftkv_log::Entry<'_>) {
         let Some(entry_time) = entry.time() else { return };
+        let counted_millis = entry_time.clock_millis.saturating_sub(self.log_time.clock_millis);
+        let was_paused = entry_time.unix_millis > self.log_time.unix_millis + counted_millis + 1000;
+        let follows_outage = was_paused || entry.position.term > self.term;
         let elapsed_millis = self.advance_clock(entry_time);
         // A leadership transfer accounts for one new term. Any other is an unplanned election.
         let planned_term = if entry.is_transferred() { self.term + 1 } else { self.term };
@@ -113,6 +119,9 @@ impl StoreModel {
         self.term = entry.position.term;
         self.index = entry.position.index;
         self.expire_stored_results();
+        if follows_outage {
+            self.expire_absolute();
+        }
         self.expire_oldest(EXPIRED_MAX.get());
     }
 
@@ -126,6 +135,7 @@ impl StoreModel {
 
     /// Applies the first `count` commands of an envelope. The store has deferred the others.
     pub fn apply(&mut self, envelope: &Envelope<'_>, count: usize) -> Results {
+        self.has_ttl_format |= envelope.has_ttl_format;
         self.expire_named(&envelope.commands);
         let mut results = Results::new();
         // No simulated command exceeds the limit of a long envelope.

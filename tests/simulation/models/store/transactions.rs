@@ -80,9 +80,7 @@ impl StoreModel {
                     LeaseOption::Lease(id) if self.leases.get(&id).is_some_and(|lease| !lease.is_of_key) => id,
                     LeaseOption::Lease(id) => return Err(ApplyError::LeaseNotFound(id)),
                     LeaseOption::TtlMillis(ttl_millis) => self.grant_to_key(ttl_millis, now),
-                    LeaseOption::UnixMillis(until) if until > now.unix_millis => {
-                        self.grant_to_key(until - now.unix_millis, now)
-                    }
+                    LeaseOption::UnixMillis(until) if until > now.unix_millis => self.grant_until(until, now),
                     // An expiry time in the past deletes the key.
                     LeaseOption::UnixMillis(_) => {
                         if found.is_some() {

@@ -12,7 +12,7 @@ use raftkv_etcd_proto::authpb::{Permission, Role, User, UserAddOptions};
 use raftkv_etcd_proto::mvccpb::KeyValue;
 use raftkv_log::status::MemberStatus;
 use raftkv_store::Hasher;
-use raftkv_store::StoreInstant;
+use raftkv_store::StoreTime;
 use raftkv_store::backup::{self as store, Access, Auth, Bounds, PasswordHash, ROOT, SnapshotCopy, State};
 
 use super::members::write_members;
@@ -151,7 +151,7 @@ fn write_meta(copy: &SnapshotCopy, out: &mut BoltWriter<'_>) -> io::Result<()> {
 }
 
 fn write_leases(copy: &SnapshotCopy, out: &mut BoltWriter<'_>) -> io::Result<()> {
-    let now = copy.with(|state| state.time().clock)?;
+    let now = copy.with(|state| state.time())?;
     for position in 0.. {
         let Some((id, lease)) = copy.with(|state| state.leases().iter_from(position).next())? else { break };
         out.put(id.to_be_bytes(), Lease { id, ttl_seconds: ttl_seconds(lease, now) }.encode_to_vec())?;
@@ -163,8 +163,8 @@ fn write_leases(copy: &SnapshotCopy, out: &mut BoltWriter<'_>) -> io::Result<()>
 ///
 /// raftkv implements the TTL of a single key as a lease of its own, which gets only its remaining
 /// time. A lease that a client was granted gets its full TTL.
-fn ttl_seconds(lease: store::Lease, now: StoreInstant) -> u64 {
-    let ttl_millis = if lease.is_of_key { lease.deadline.millis_since(now) } else { lease.ttl_millis };
+fn ttl_seconds(lease: store::Lease, now: StoreTime) -> u64 {
+    let ttl_millis = if lease.is_of_key { lease.deadline_at(now).millis_since(now.clock) } else { lease.ttl_millis };
     ttl_millis.div_ceil(1000).clamp(1, TTL_SECONDS_MAX)
 }
 
@@ -175,7 +175,7 @@ fn warn_of_leases(state: &State) -> Vec<String> {
     let mut negative = 0;
     for (id, lease) in state.leases().iter() {
         of_keys += u64::from(lease.is_of_key);
-        rounded += u64::from(!lease.is_of_key && ttl_seconds(lease, state.time().clock) * 1000 != lease.ttl_millis);
+        rounded += u64::from(!lease.is_of_key && ttl_seconds(lease, state.time()) * 1000 != lease.ttl_millis);
         negative += u64::from(id.cast_signed() < 0);
     }
     if of_keys > 0 {

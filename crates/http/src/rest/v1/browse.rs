@@ -232,7 +232,7 @@ async fn preview(kv: Session<'_>, KeyEntry { key, .. }: KeyEntry) -> Result<Opti
     let Some(mut found) = found else { return Ok(None) };
     let query = Query { keys_only: true, ..Query::new(KeyRange::One(key.to_vec().into())) };
     let expiry = kv.list(query, Consistency::Stale).await?.value.page.expiry;
-    let now = kv.time().clock;
+    let now = kv.time();
     let left_ms = expiry.map(|expiry| expiry.left_millis(now));
     let size_bytes = found.value.len();
     found.value = found.value[..size_bytes.min(PREVIEW_BYTES)].to_vec().into();

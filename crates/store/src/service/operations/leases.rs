@@ -123,7 +123,7 @@ impl Session<'_> {
         self.read(move |state: Guarded<'_>, work_limit: &WorkLimit| {
             let state = state.require(if with_keys { Requirement::ReadLease(id) } else { Requirement::User })?;
             let Some(lease) = state.leases().get(id) else { return Ok(None) };
-            let now = state.time_at(log.now()).clock;
+            let now = state.time_at(log.now());
             let left_millis = match (state.leases().expiry(id), left_at_leader) {
                 (Some(Expiry::Open { .. }), Some(left_millis)) => left_millis.min(lease.ttl_millis),
                 (Some(expiry), _) => expiry.left_millis(now),
@@ -182,7 +182,7 @@ impl Session<'_> {
                 work_limit.copy(LISTED_LEASE_BYTES)?;
                 ids.push(id);
             }
-            ids.sort_by_cached_key(|id| leases.expiry(*id).map(|expiry| expiry.deadline(state.time().clock)));
+            ids.sort_by_cached_key(|id| leases.expiry(*id).map(|expiry| expiry.deadline(state.time())));
             Ok(ids)
         })
         .await

@@ -9,12 +9,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftkv_base::rare_paths::count_reached;
+use raftkv_log::internal::command_format;
 use raftkv_log::{Applied, COMMAND_BYTES_MAX, LogPosition, MemberId, Rejection};
 use raftkv_memory_budget::Charge;
 use smallvec::SmallVec;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout};
 
+use crate::command::format::prefers_ttl_format;
 use crate::command::{
     Block, Command, Envelope, Identity, KEY_BYTES_MAX, KeyRange, LeaseOption, Op, from_bytes, hash, is_valid_txn,
     size_bytes, to_bytes,
@@ -189,6 +191,10 @@ impl Session<'_> {
     /// it is empty.
     pub(crate) async fn propose(&self, envelope: &Envelope<'_>, callers: &[&Caller]) -> ProposalResult {
         self.service.bootstrap_auth().await?;
+        // A member of a new cluster learns the command format from the first entries.
+        if command_format(&self.service.log) == 0 && prefers_ttl_format(&envelope.commands) {
+            Box::pin(self.service.caught_up()).await?;
+        }
 
         // The rare routes are boxed, so that they do not enlarge every request's future.
         let plan = WritePlan::of(envelope, self.account());
@@ -199,7 +205,7 @@ impl Session<'_> {
             return Box::pin(self.propose_reserved(envelope, callers, needs)).await;
         }
 
-        let encoded = envelope.encode().ok_or(Error::TxnTooLarge)?;
+        let encoded = envelope.encode_for(command_format(&self.service.log)).ok_or(Error::TxnTooLarge)?;
         // The common route: a write with a small result.
         Ok(self.service.log.write_received_at(encoded, self.received_at).await?)
     }
@@ -214,7 +220,7 @@ impl Session<'_> {
             Ok::<_, Error>((permit, results::reserve(self.account(), needs.result_bytes).await?))
         };
         let (permit, reservation) = within(needs.timeout, acquire).await??;
-        let encoded = envelope.encode().ok_or(Error::TxnTooLarge)?;
+        let encoded = envelope.encode_for(command_format(&self.service.log)).ok_or(Error::TxnTooLarge)?;
 
         if needs.is_detached {
             return self.propose_detached(encoded, callers, reservation, permit).await;

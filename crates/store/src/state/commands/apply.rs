@@ -34,6 +34,7 @@ use crate::state::auth::authorize::Requirement;
 use crate::state::cost::{Cost, WorkLimit};
 use crate::state::history::{Author, FREED_INLINE_CHANGES_MAX};
 use crate::state::map::key::Key;
+use crate::state::map::tree::Count;
 use crate::state::map::value::Value;
 use crate::state::observer::Observer;
 use crate::state::result::{ApplyError, AuthError, CommandResult, Denial, Output, Results};
@@ -74,7 +75,8 @@ impl State {
     /// change nothing and have no result. The member that proposed them retries them, and puts a
     /// deferred write in a long envelope, which has a higher limit.
     pub(crate) fn apply(&mut self, position: LogPosition, envelope: &Envelope<'_>, observer: &dyn Observer) -> Results {
-        let Envelope { identity, idempotency_key, is_long, ref commands } = *envelope;
+        let Envelope { identity, idempotency_key, is_long, ref commands, has_ttl_format } = *envelope;
+        self.has_ttl_format |= has_ttl_format;
         let identity = identity.unwrap_or(Identity::ANONYMOUS);
         let work_limit = &WorkLimit::new(Cost::limit_of(envelope));
         let context = EnvelopeContext { position, identity, idempotency_key, work_limit, observer };
@@ -290,11 +292,18 @@ impl State {
     pub(crate) fn end_lease(&mut self, lease: u64) -> usize {
         let keys: Vec<Key> = self.leases.keys(lease).map(Key::from).collect();
         let count = keys.len();
-        let mut draft = Draft::new(self, self.time());
-        for key in keys {
-            draft.delete(&KeyRange::One(key[..].into()));
+        if let [key] = &keys[..] {
+            // Each TTL ends this way. Without a draft, it takes two searches fewer.
+            let before = self.keys.remove_existing(key, Count(1));
+            self.revision += 1;
+            self.record_change(key, Some(&before), None);
+        } else {
+            let mut draft = Draft::new(self, self.time());
+            for key in keys {
+                draft.delete(&KeyRange::One(key[..].into()));
+            }
+            draft.commit();
         }
-        draft.commit();
         // A lease that belongs to a single key was already removed with that key.
         if self.leases.get(lease).is_some() {
             self.leases.remove(lease);

@@ -11,7 +11,10 @@
 //!
 //! A *clock entry* has no commands. The *cluster's time* is the time in the entries. The *store's
 //! time* follows the cluster's time, but skips most of an outage while leases exist, because
-//! clients cannot renew their leases during an outage. All deadlines refer to the store's time.
+//! clients cannot renew their leases during an outage. Deadlines refer to the store's time.
+//!
+//! The exception is an *absolute* deadline, which refers to Unix time. Many of those may pass
+//! during an outage. The first entry after the outage expires them all, and reads wait for it.
 
 use raftkv_base::rare_paths::{ReplicatedThreshold, count_reached};
 use raftkv_log::{Entry, Timestamp};
@@ -20,9 +23,9 @@ use crate::clocks::{
     ClusterInstant, ENTRY_INTERVAL_MILLIS_MAX, ENTRY_INTERVAL_MILLIS_MIN, GAP_MILLIS_MAX, StoreInstant, StoreTime,
 };
 use crate::command::{Block, Command, Envelope, Op};
-use crate::state::State;
 use crate::state::history::Author;
 use crate::state::journal::JournalRecord;
+use crate::state::{Expiry, State};
 
 /// An entry stops expiring leases after this many keys or empty leases, because the entry's
 /// commands have to wait for the expiry. The same limit applies to stored results, and to tokens.
@@ -31,6 +34,10 @@ pub const EXPIRED_MAX: ReplicatedThreshold = ReplicatedThreshold { normal: 1000,
 /// After an unplanned election, clients find the new leader within this time. So the election
 /// extends the leases by a *grace period*: this time, plus the gap since the last entry.
 const GRACE_MILLIS: u64 = 5000;
+
+/// If Unix time gains more than this on the cluster's clock between two entries, the members were
+/// paused, or their system clocks were stepped.
+const OUTAGE_MILLIS_MIN: u64 = 1000;
 
 /// Returns the store's time at the cluster time `next`, given that the store's clock showed `clock`
 /// at the cluster time `last`.
@@ -83,20 +90,38 @@ impl State {
 
     /// Returns whether an entry at `now` would expire a key.
     pub fn is_overdue(&self, key: &[u8], now: StoreInstant) -> bool {
-        if !self.leases.deadlines().has_overdue(now) {
+        let last = self.time();
+        if !self.leases.has_overdue(StoreTime { clock: now, unix_millis: last.unix_millis_at(now) }) {
             return false;
         }
         let Some(value) = self.keys.get(key) else { return false };
-        let deadline = self.leases.deadline(value.revisions().lease);
-        deadline.is_some_and(|deadline| deadline < now)
+        match self.leases.expiry(value.revisions().lease) {
+            Some(Expiry::Open { .. }) | None => false,
+            Some(expiry) => expiry.deadline(last) < now,
+        }
+    }
+
+    /// Returns whether an absolute deadline has passed during an outage, and no entry has followed
+    /// yet. `term` and `log_time` are those that the next entry would have.
+    pub(crate) fn has_missed_deadline(&self, term: u64, log_time: Timestamp) -> bool {
+        self.leases.absolute_deadlines().has_overdue(self.time_at(log_time).unix())
+            && self.follows_outage(term, log_time)
+    }
+
+    /// Returns whether an election or a pause precedes an entry with this term and this time.
+    fn follows_outage(&self, term: u64, log_time: Timestamp) -> bool {
+        let counted_millis = log_time.clock_millis.saturating_sub(self.log_time.clock_millis);
+        let expected_unix_millis = self.log_time.after(counted_millis).unix_millis;
+        term > self.time_term || log_time.unix_millis.saturating_sub(expected_unix_millis) > OUTAGE_MILLIS_MIN
     }
 
     /// Returns when the leader must write a clock entry, or `None` if nothing can expire.
     pub fn next_clock_entry(&self) -> Option<StoreInstant> {
         let now = self.clock;
-        let leases = self.leases.deadlines();
-        let all = [leases, self.stored_results.deadlines(), self.auth.tokens.deadlines()];
-        let Some(earliest) = all.iter().filter_map(|deadlines| deadlines.first()).min() else {
+        let absolute = self.leases.absolute_deadlines().first().map(|first| self.time().clock_at(first));
+        let first_lease = self.leases.deadlines().first().into_iter().chain(absolute).min();
+        let all = [first_lease, self.stored_results.deadlines().first(), self.auth.tokens.deadlines().first()];
+        let Some(earliest) = all.into_iter().flatten().min() else {
             // An open lease has no deadline in the state, but it still needs clock entries. Without
             // them, the store's clock would treat the gap as an outage.
             return (!self.leases.is_empty()).then_some(now.after(ENTRY_INTERVAL_MILLIS_MAX));
@@ -106,7 +131,7 @@ impl State {
         }
         // Only leases must expire on time. Stored results and tokens wait for the next entry.
         // A lease is overdue 1 ms after its deadline.
-        let wait = leases.first().map_or(u64::MAX, |first| first.millis_since(now).saturating_add(1));
+        let wait = first_lease.map_or(u64::MAX, |first| first.millis_since(now).saturating_add(1));
         Some(now.after(wait.clamp(ENTRY_INTERVAL_MILLIS_MIN, ENTRY_INTERVAL_MILLIS_MAX)))
     }
 
@@ -114,6 +139,7 @@ impl State {
     pub(crate) fn advance_time(&mut self, entry: &Entry<'_>) {
         let Some(log_time) = entry.time() else { return };
         let now = self.time_at(log_time).clock;
+        let has_missed_deadline = self.has_missed_deadline(entry.position.term, log_time);
         // A planned election is a leadership transfer with no other term in between.
         let is_planned = entry.is_transferred() && entry.position.term == self.time_term + 1;
         if entry.position.term > self.time_term && !is_planned {
@@ -143,6 +169,9 @@ impl State {
 
         self.stored_results.expire(now, EXPIRED_MAX.get());
         self.auth.tokens.expire(now, EXPIRED_MAX.get());
+        if has_missed_deadline {
+            self.expire_absolute();
+        }
         self.expire_leases(EXPIRED_MAX.get());
     }
 
@@ -151,7 +180,7 @@ impl State {
     /// An entry expires only [`EXPIRED_MAX`] keys, so others may still be overdue. No command may
     /// see such a key.
     pub(crate) fn expire_named(&mut self, envelope: &Envelope<'_>) {
-        if !self.leases.deadlines().has_overdue(self.clock) {
+        if !self.leases.has_overdue(self.time()) {
             return;
         }
 
@@ -178,7 +207,7 @@ impl State {
         for lease in leases {
             // The first iteration may only add a grace period. If that period has also passed, a
             // second iteration ends the lease.
-            while self.leases.is_due(lease, self.clock) {
+            while self.leases.is_due(lease, self.time()) {
                 count_reached("expiry: a command names an overdue lease");
                 self.expire_lease(lease);
             }
@@ -193,10 +222,17 @@ impl State {
         }
     }
 
+    /// Expires all keys whose absolute deadline has passed.
+    fn expire_absolute(&mut self) {
+        while self.leases.absolute_deadlines().has_overdue(self.time().unix()) {
+            self.expire_leases(1);
+        }
+    }
+
     fn expire_leases(&mut self, keys_max: usize) {
         let mut keys = 0;
         while keys < keys_max
-            && let Some(lease) = self.leases.first_overdue(self.clock)
+            && let Some(lease) = self.leases.first_overdue(self.time())
         {
             // A lease without keys counts as one key, because expiring it also takes time.
             keys += self.expire_lease(lease).max(1);

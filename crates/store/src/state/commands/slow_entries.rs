@@ -39,8 +39,8 @@ impl State {
 
     /// Returns how many keys and leases expire at this time. It stops counting above [`KEYS_MAX`].
     fn expiring(&self, log_time: Timestamp) -> usize {
-        let now = self.time_at(log_time).clock;
-        if !self.leases.deadlines().has_overdue(now) {
+        let now = self.time_at(log_time);
+        if !self.leases.has_overdue(now) {
             return 0;
         }
         self.leases.overdue(now).take(KEYS_MAX.get() + 1).count()

@@ -13,10 +13,11 @@ use std::mem;
 
 use raftkv_base::rare_paths::ReplicatedThreshold;
 
-use crate::clocks::StoreTime;
+use crate::clocks::{StoreTime, UnixInstant};
 use crate::command::{self, Block, Compare, KeyRange, LeaseOption, Op, Operand, Query, Relation, VALUE_BYTES_MAX};
 use crate::state::State;
 use crate::state::cost::WorkLimit;
+use crate::state::history::COPIED_VALUE_BYTES_MAX;
 use crate::state::leases::Lease;
 use crate::state::map::key::Key;
 use crate::state::map::tree::{Count, Tree};
@@ -145,7 +146,7 @@ impl State {
         for value in found {
             work_limit.visit(1)?;
             if let Operand::Value(expected) = &compare.operand {
-                work_limit.scan(expected.len().min(value.packed().len()))?;
+                work_limit.scan(expected.len().min(value.packed_len()))?;
             }
             if !holds(compare, Some(value)) {
                 return Ok(false);
@@ -280,7 +281,16 @@ impl<'s> Draft<'s> {
         lease: LeaseOption,
         prev: bool,
     ) -> Result<OpResult, ApplyError> {
-        // `prev` asks for the previous version. A put without a value keeps the old one.
+        if value.is_none()
+            && let Some(kept) = self.sharable_value(key)
+        {
+            let prev = prev.then(|| kept.read());
+            txn.work_limit.copy(prev.as_ref().map_or(0, |prev| prev.value.len()))?;
+            self.put_with(key, lease, |revisions| kept.with_revisions(revisions))?;
+            return Ok(OpResult::Put { prev });
+        }
+
+        // `prev` asks for the previous version. A put without a value copies the old one.
         let found = if prev || value.is_none() { self.state.get(key) } else { None };
         txn.work_limit.copy(found.as_ref().map_or(0, |found| found.value.len()))?;
         let value = match (value, &found) {
@@ -290,6 +300,14 @@ impl<'s> Draft<'s> {
         };
         self.put(key, value, lease)?;
         Ok(OpResult::Put { prev: if prev { found } else { None } })
+    }
+
+    /// Returns the value of a key if its next version can share the bytes. The history copies a
+    /// small value anyway, and it must count the bytes that this transaction has written.
+    fn sharable_value(&self, key: &[u8]) -> Option<Value> {
+        let found = self.state.keys.get(key).filter(|_| self.state.has_ttl_format)?;
+        let has_older_bytes = is_older(found, self.revision) || found.has_kept_bytes();
+        (has_older_bytes && found.parts().1.len() > COPIED_VALUE_BYTES_MAX.get()).then(|| found.clone())
     }
 
     fn run_delete(&mut self, txn: &EvaluatedTxn<'_>, keys: &KeyRange<'_>, prev: bool) -> Result<OpResult, ApplyError> {
@@ -328,6 +346,16 @@ impl<'s> Draft<'s> {
     }
 
     fn put(&mut self, key: &[u8], value: &[u8], lease: LeaseOption) -> Result<(), ApplyError> {
+        self.put_with(key, lease, |revisions| Value::new(value, revisions))
+    }
+
+    /// Writes the value that `new_value` returns for the key's next revisions.
+    fn put_with(
+        &mut self,
+        key: &[u8],
+        lease: LeaseOption,
+        new_value: impl FnOnce(Revisions) -> Value,
+    ) -> Result<(), ApplyError> {
         let before = self.state.keys.get(key).map(|entry| entry.revisions());
         let lease = match lease {
             LeaseOption::None => 0,
@@ -338,8 +366,11 @@ impl<'s> Draft<'s> {
                 // A single-key lease cannot be shared.
                 Some(_) | None => return Err(ApplyError::LeaseNotFound(id)),
             },
-            LeaseOption::TtlMillis(ttl_millis) => self.grant(ttl_millis),
-            LeaseOption::UnixMillis(until) if until > self.now.unix_millis => self.grant(until - self.now.unix_millis),
+            LeaseOption::TtlMillis(ttl_millis) => self.grant(Lease::of_key(ttl_millis, self.now.clock)),
+            LeaseOption::UnixMillis(until) if until > self.now.unix_millis => {
+                let lease = Lease::of_key(until - self.now.unix_millis, self.now.clock);
+                self.grant(if self.state.has_ttl_format { lease.until(UnixInstant(until)) } else { lease })
+            }
             // The expiry time has passed already.
             LeaseOption::UnixMillis(_) => {
                 self.delete(&KeyRange::One(key.into()));
@@ -348,7 +379,7 @@ impl<'s> Draft<'s> {
         };
 
         let revisions = before.map_or(Revisions::first(self.revision), |before| before.next(self.revision));
-        let value = Value::new(value, Revisions { lease, ..revisions });
+        let value = new_value(Revisions { lease, ..revisions });
         let replaced = self.state.keys.replace(key, Some(value));
         let before = replaced.filter(|replaced| is_older(replaced, self.revision));
         self.changes.push(DraftChange { key: key.into(), before });
@@ -356,9 +387,9 @@ impl<'s> Draft<'s> {
     }
 
     /// Creates the lease of a single key, and returns its ID.
-    fn grant(&mut self, ttl_millis: u64) -> u64 {
+    fn grant(&mut self, lease: Lease) -> u64 {
         let id = self.state.leases.choose_id(self.state.time().unix_millis);
-        self.state.leases.add(id, Lease::of_key(ttl_millis, self.now.clock));
+        self.state.leases.add(id, lease);
         self.granted.push(id);
         id
     }
@@ -546,7 +577,7 @@ mod tests {
     /// Returns the deadline that each read reports.
     fn deadlines(txn: &TxnResult) -> Vec<Option<u64>> {
         let pages = txn.results.iter().filter_map(|op| if let OpResult::Got(page) = op { Some(page) } else { None });
-        pages.map(|page| page.expiry.map(|expiry| expiry.left_millis(StoreInstant(0)))).collect()
+        pages.map(|page| page.expiry.map(|expiry| expiry.left_millis(StoreTime::default()))).collect()
     }
 
     #[test]

@@ -8,9 +8,9 @@ use std::iter;
 
 use crate::command::{self, Command, JournalChange, JournalPosition};
 use crate::state::State;
-use crate::state::history::{Author, History, RevisionOrigin};
+use crate::state::history::{Author, Change, History, RevisionOrigin, Version};
 use crate::state::journal::{Journal, JournalCopy, JournalRecord};
-use crate::state::leases::Leases;
+use crate::state::leases::{Lease, Leases};
 use crate::state::map::value::{Value, try_unpack};
 use crate::state::queries::past::{Moment, PastChange};
 use crate::state::result::Output;
@@ -114,7 +114,7 @@ impl State {
         let time = needs_time.then_some(JournalRecord::Time { clock: self.clock, log_time: self.log_time });
         let changes = self.history.of_newest(end.revision + 1).flat_map(|change| {
             let ttl = change.after.parts().and_then(|(revisions, _)| ttl_record(&self.leases, revisions.lease));
-            ttl.into_iter().chain(iter::once(JournalRecord::Key { key: change.key, packed: change.after.packed() }))
+            ttl.into_iter().chain(iter::once(key_record(change)))
         });
         let revision = has_revision.then_some(JournalRecord::Revision(self.revision, user));
         self.journal.append(time.into_iter().chain(revision).chain(changes).chain(other), position);
@@ -154,7 +154,7 @@ impl State {
             }
 
             let mut wanted = None;
-            if let JournalRecord::Key { key, .. } = record
+            if let JournalRecord::Key { key, .. } | JournalRecord::KeptValue { key, .. } = record
                 && is_wanted(key)
             {
                 wanted = Some((key, self.get(key)));
@@ -196,7 +196,10 @@ impl State {
             (Moment::Revision(until), JournalRecord::Revision(next, _)) => *next > until,
             (Moment::Revision(until), JournalRecord::Time { .. } | JournalRecord::Auth(_)) => self.revision >= until,
             (Moment::UnixMillis(_), JournalRecord::Revision(..) | JournalRecord::Auth(_))
-            | (_, JournalRecord::Key { .. } | JournalRecord::Lease { .. } | JournalRecord::LeaseEnd(_)) => false,
+            | (_, JournalRecord::Key { .. } | JournalRecord::KeptValue { .. })
+            | (_, JournalRecord::Lease { .. } | JournalRecord::AbsoluteLease { .. } | JournalRecord::LeaseEnd(_)) => {
+                false
+            }
         }
     }
 
@@ -220,11 +223,21 @@ impl State {
                 self.history = History::default();
                 self.tombstones = Default::default();
             }
-            JournalRecord::Key { key, packed } => self.replay_key(key, packed)?,
-            JournalRecord::Lease { id, lease, .. } if self.leases.get(id).is_some() => self.leases.replace(id, lease),
-            JournalRecord::Lease { id, lease, owner } => {
-                self.leases.add(id, lease);
-                self.leases.set_owner(id, owner);
+            JournalRecord::Key { key, packed: None } => self.replay_key(key, None)?,
+            JournalRecord::Key { key, packed: Some(packed) } => {
+                let (revisions, value) = try_unpack(&packed)?;
+                self.replay_key(key, Some(Value::new(value, revisions)))?;
+            }
+            JournalRecord::KeptValue { key, revisions } => {
+                self.has_ttl_format = true;
+                let kept = self.keys.get(key)?.with_revisions(revisions);
+                self.replay_key(key, Some(kept))?;
+            }
+            JournalRecord::Lease { id, lease, owner } => self.replay_lease(id, lease, owner),
+            JournalRecord::AbsoluteLease { lease: Lease { is_of_key: false, .. }, .. } => return None,
+            JournalRecord::AbsoluteLease { id, lease, deadline } => {
+                self.has_ttl_format = true;
+                self.replay_lease(id, lease.until(deadline), "");
             }
             JournalRecord::LeaseEnd(id) => {
                 if self.leases.keys(id).next().is_some() {
@@ -241,21 +254,34 @@ impl State {
         Some(())
     }
 
-    /// Writes a key, or deletes it if `packed` is `None`. Returns `None` if the value is invalid.
-    fn replay_key(&mut self, key: &[u8], packed: Option<&[u8]>) -> Option<()> {
-        let mut after = None;
-        if let Some(packed) = packed {
-            let (revisions, value) = try_unpack(packed)?;
+    fn replay_lease(&mut self, id: u64, lease: Lease, owner: &str) {
+        if self.leases.get(id).is_some() {
+            self.leases.replace(id, lease);
+        } else {
+            self.leases.add(id, lease);
+            self.leases.set_owner(id, owner);
+        }
+    }
+
+    /// Writes a key, or deletes it if `after` is `None`. Returns `None` if the value is invalid.
+    fn replay_key(&mut self, key: &[u8], after: Option<Value>) -> Option<()> {
+        if let Some(revisions) = after.as_ref().map(Value::revisions) {
             let is_lease_valid = revisions.lease == 0 || self.leases.get(revisions.lease).is_some();
             if !is_lease_valid || revisions.modify != self.revision {
                 return None;
             }
-            after = Some(Value::new(value, revisions));
         }
         let before = self.keys.replace(key, after.clone());
         self.record_change(&key.into(), before.as_ref(), after.as_ref());
         Some(())
     }
+}
+
+fn key_record(Change { key, after, .. }: Change<'_>) -> JournalRecord<'_> {
+    if let Version::Kept(value) = after {
+        return JournalRecord::KeptValue { key, revisions: value.revisions() };
+    }
+    JournalRecord::Key { key, packed: after.packed() }
 }
 
 /// Returns the record of a single-key lease, or `None` for any other lease ID.
@@ -264,5 +290,8 @@ fn ttl_record<'a>(leases: &Leases, id: u64) -> Option<JournalRecord<'a>> {
         return None;
     }
     let lease = leases.get(id)?;
+    if let Some(deadline) = lease.absolute_deadline() {
+        return Some(JournalRecord::AbsoluteLease { id, lease, deadline });
+    }
     lease.is_of_key.then_some(JournalRecord::Lease { id, lease, owner: "" })
 }

@@ -7,10 +7,15 @@
 //! age       the revisions since the key's previous change, or 0 if that is unknown
 //! version   ABSENT                           the key did not exist
 //!           LARGE, index into Chunk::large   the value is shared
+//!           KEPT, index into Chunk::kept     the change has kept the value
 //!           SMALL + length, packed value     the value is copied
 //! ```
 //!
 //! A *packed* value is a key's revisions, followed by the bytes of its value.
+//!
+//! The versions of a change that keeps its value count toward the history's size without their
+//! bytes. Those bytes are either live data, or a later change has replaced them and counts them.
+//! The history drops that later change last, so it never holds bytes that nothing counts.
 
 use std::cmp::Ordering;
 use std::sync::{Arc, OnceLock};
@@ -25,7 +30,7 @@ use crate::state::map::value::{Value, take_number, try_unpack};
 
 /// A chunk copies values up to this size. It shares a larger value with the tree of current keys or
 /// with the key's next change, which halves the memory for that value.
-const COPIED_VALUE_BYTES_MAX: ReplicatedThreshold = ReplicatedThreshold { normal: 256, tiny: 8 };
+pub(in crate::state) const COPIED_VALUE_BYTES_MAX: ReplicatedThreshold = ReplicatedThreshold { normal: 256, tiny: 8 };
 /// Once a chunk's whole buffer exceeds this size, the chunk shares further values of any size.
 const COPIED_BYTES_MAX: ReplicatedThreshold = ReplicatedThreshold { normal: 1 << 20, tiny: 60 };
 
@@ -33,6 +38,8 @@ const COPIED_BYTES_MAX: ReplicatedThreshold = ReplicatedThreshold { normal: 1 <<
 /// size of the history, which is replicated. So they are constants, not the platform's `size_of`.
 const START_BYTES: usize = 12;
 const SHARED_BYTES: usize = 32;
+/// Memory for each of the two versions of a change that keeps its value.
+const KEPT_BYTES: usize = 40;
 
 /// The lengths, the age and the tags of a change rarely take more than this.
 const NUMBERS_BYTES: usize = 16;
@@ -41,6 +48,8 @@ const NUMBERS_BYTES: usize = 16;
 const ABSENT: u64 = 0;
 const LARGE: u64 = 1;
 const SMALL: u64 = 2;
+/// No packed value is empty, so this tag is not a length.
+const KEPT: u64 = SMALL;
 
 /// The changes of consecutive revisions. A revision never spans two chunks.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -53,6 +62,8 @@ pub struct Chunk {
     /// Values that are too large to be copied.
     pub(in crate::state) large: Vec<Value>,
     pub(super) large_bytes: usize,
+    /// The versions of the changes that have kept their value.
+    pub(in crate::state) kept: Vec<Value>,
     /// When and by whom the revisions were written, in order. See `origin.rs`.
     pub(in crate::state) origins: Vec<RevisionOrigin>,
     pub(super) origin_bytes: u64,
@@ -80,6 +91,13 @@ pub enum Author<Name> {
     Client(Name),
     /// The store has deleted the key, because its lease or TTL has expired.
     Expiry,
+}
+
+/// An index into [`Chunk::large`] or [`Chunk::kept`].
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Place {
+    Large(usize),
+    Kept(usize),
 }
 
 /// Where a change begins.
@@ -140,8 +158,13 @@ impl Chunk {
     }
 
     pub(crate) fn size_bytes(&self) -> u64 {
-        let changes = self.bytes.len() + self.starts.len() * START_BYTES;
-        (changes + self.large_bytes + self.large.len() * SHARED_BYTES) as u64 + self.origin_bytes
+        let overhead_bytes = self.starts.len() * START_BYTES + self.large.len() * SHARED_BYTES;
+        (self.content_bytes() + overhead_bytes) as u64 + self.origin_bytes
+    }
+
+    /// Returns the size of the changes with their values, which decides when the chunk is full.
+    pub(super) fn content_bytes(&self) -> usize {
+        self.bytes.len() + self.large_bytes + self.kept.len() * KEPT_BYTES
     }
 
     /// Allocates the memory for changes that replace a value.
@@ -180,6 +203,11 @@ impl Chunk {
             Version::Absent => self.put_number(ABSENT),
             Version::Small(packed) => self.put_small(packed),
             Version::Shared(value) => self.put_shared(value),
+            Version::Kept(value) => {
+                self.put_number(KEPT);
+                self.put_number(self.kept.len() as u64);
+                self.kept.push(value.clone());
+            }
         }
     }
 
@@ -192,17 +220,16 @@ impl Chunk {
         self.put_number(LARGE);
         self.put_number(self.large.len() as u64);
         self.large.push(value.clone());
-        self.large_bytes += value.packed().len();
+        self.large_bytes += value.packed_len();
     }
 
     pub(super) fn put_value(&mut self, value: Option<&Value>) {
         let Some(value) = value else { return self.put_number(ABSENT) };
-        let packed = value.packed();
         // A change of very many keys shares all values, so that its chunk stays small.
-        if packed.len() > COPIED_VALUE_BYTES_MAX.get() || self.bytes.len() > COPIED_BYTES_MAX.get() {
+        if value.packed_len() > COPIED_VALUE_BYTES_MAX.get() || self.bytes.len() > COPIED_BYTES_MAX.get() {
             self.put_shared(value);
         } else {
-            self.put_small(packed);
+            self.put_small(&value.packed());
         }
     }
 
@@ -247,13 +274,24 @@ impl Chunk {
     /// `large`. Returns `None` if that version is not shared.
     pub(super) fn large_index(&self, revision: u64, key: &[u8], side: Side) -> Option<usize> {
         let Version::Shared(value) = self.find(revision, key)?.version(side) else { return None };
-        Some(self.index_of(value))
+        Some(index_of(&self.large, value))
     }
 
-    /// Returns the index of a value that is an element of `large`.
-    pub(super) fn index_of(&self, value: &Value) -> usize {
-        let offset_bytes = std::ptr::from_ref(value).addr() - self.large.as_ptr().addr();
-        offset_bytes / size_of::<Value>()
+    /// Returns where the chunk holds a version that is not copied.
+    pub(super) fn place_of(&self, version: Version<'_>) -> Option<Place> {
+        match version {
+            Version::Absent | Version::Small(_) => None,
+            Version::Shared(value) => Some(Place::Large(index_of(&self.large, value))),
+            Version::Kept(value) => Some(Place::Kept(index_of(&self.kept, value))),
+        }
+    }
+
+    /// Returns the value at a place. The caller may replace it by an equal one.
+    pub(super) fn value_mut(&mut self, place: Place) -> &mut Value {
+        match place {
+            Place::Large(index) => &mut self.large[index],
+            Place::Kept(index) => &mut self.kept[index],
+        }
     }
 
     /// Returns the `nth` change, and the bytes after it.
@@ -278,6 +316,10 @@ impl Chunk {
                 let index = usize::try_from(take_number(bytes)?).ok()?;
                 self.large.get(index).map(Version::Shared)
             }
+            KEPT => {
+                let index = usize::try_from(take_number(bytes)?).ok()?;
+                self.kept.get(index).map(Version::Kept)
+            }
             tag => {
                 let len = usize::try_from(tag - SMALL).ok()?;
                 bytes.split_off(..len).map(Version::Small)
@@ -287,7 +329,7 @@ impl Chunk {
 
     /// Sets the fields that follow from the changes.
     pub(super) fn summarize(&mut self) {
-        self.large_bytes = self.large.iter().map(|value| value.packed().len()).sum();
+        self.large_bytes = self.large.iter().map(Value::packed_len).sum();
         let has_deletions = self.since(0, 0).any(|change| !change.after.exists());
         self.has_deletions = has_deletions;
         let has_creations = self.since(0, 0).any(|change| !change.before.exists());
@@ -315,10 +357,16 @@ impl Chunk {
         let next_start = self.starts.get(nth + 1).map_or(self.bytes.len(), |next| next.offset as usize);
         let is_valid = |version: Version<'_>| match version {
             Version::Small(packed) => try_unpack(packed).is_some(),
-            Version::Absent | Version::Shared(_) => true,
+            Version::Absent | Version::Shared(_) | Version::Kept(_) => true,
         };
         end == next_start && is_valid(change.before) && is_valid(change.after)
     }
+}
+
+/// Returns the index of a value that is an element of `values`.
+fn index_of(values: &[Value], value: &Value) -> usize {
+    let offset_bytes = std::ptr::from_ref(value).addr() - values.as_ptr().addr();
+    offset_bytes / size_of::<Value>()
 }
 
 fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
@@ -328,7 +376,7 @@ fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
 
 impl Relocate for Arc<Chunk> {
     fn relocate(&mut self, pass: &mut Defragmentation) {
-        let bytes = self.bytes.len() + self.large.len() * VISIT_BYTES;
+        let bytes = self.bytes.len() + (self.large.len() + self.kept.len()) * VISIT_BYTES;
         if Arc::strong_count(self) == 1 && bytes <= MOVED_BYTES_MAX {
             pass.count(bytes);
             *self = Arc::new(Chunk::clone(self));

@@ -17,15 +17,18 @@
 //! a snapshot preserves those boundaries.
 
 mod chunk;
+mod kept;
 mod key_index;
 mod origin;
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use raftkv_base::rare_paths::ReplicatedThreshold;
 
-pub(super) use self::chunk::ChangeStart;
+use self::chunk::Place;
 pub use self::chunk::{Author, Chunk, RevisionOrigin};
+pub(super) use self::chunk::{COPIED_VALUE_BYTES_MAX, ChangeStart};
 use super::cost::WorkLimit;
 use super::map::relocation::{Defragment, MOVED_BYTES_MAX};
 use super::map::tree::{Count, Seek, Tree};
@@ -88,6 +91,8 @@ pub enum Version<'a> {
     Small(&'a [u8]),
     /// A large value that the history shares with the tree of current keys.
     Shared(&'a Value),
+    /// A large value that the change has kept. Both versions of that change share its bytes.
+    Kept(&'a Value),
 }
 
 impl<'a> Version<'a> {
@@ -99,22 +104,35 @@ impl<'a> Version<'a> {
                 let (revisions, value) = unpack(packed);
                 Some(KeyValue { value: value.to_vec().into(), revisions })
             }
-            Version::Shared(value) => Some(value.read()),
+            Version::Shared(value) | Version::Kept(value) => Some(value.read()),
         }
     }
 
     /// Returns the revisions and the value, or `None` if the key did not exist.
     pub fn parts(&self) -> Option<(Revisions, &'a [u8])> {
-        self.packed().map(unpack)
+        match self {
+            Version::Absent => None,
+            Version::Small(packed) => Some(unpack(packed)),
+            Version::Shared(value) | Version::Kept(value) => Some(value.parts()),
+        }
     }
 
     /// Returns the revisions and the value in their packed form, or `None` if the key did not
     /// exist.
-    pub(super) fn packed(&self) -> Option<&'a [u8]> {
-        match self {
+    pub(super) fn packed(&self) -> Option<Cow<'a, [u8]>> {
+        match *self {
             Version::Absent => None,
-            Version::Small(packed) => Some(packed),
-            Version::Shared(value) => Some(value.packed()),
+            Version::Small(packed) => Some(packed.into()),
+            Version::Shared(value) | Version::Kept(value) => Some(value.packed()),
+        }
+    }
+
+    /// Returns the length of the packed form, or 0 if the key did not exist.
+    pub(super) fn packed_len(&self) -> usize {
+        match self {
+            Version::Absent => 0,
+            Version::Small(packed) => packed.len(),
+            Version::Shared(value) | Version::Kept(value) => value.packed_len(),
         }
     }
 
@@ -163,17 +181,22 @@ impl History {
 
     /// Starts a change of a key whose last change was at `previous`. [`History::end`] must follow.
     pub fn begin(&mut self, revision: u64, key: &[u8], previous: u64, before: Option<&Value>) {
-        let is_full = |chunk: &Chunk| chunk.bytes.len() + chunk.large_bytes >= CHUNK_BYTES.get();
-        if self.newest.as_deref().is_none_or(|chunk| is_full(chunk) && chunk.last() < revision) {
-            self.start_chunk(revision);
-        }
-        let chunk = self.last_chunk();
+        let chunk = self.chunk_for(revision);
         let size_before = chunk.size_bytes();
         chunk.put_start(revision, key, previous);
         chunk.has_creations |= before.is_none();
         chunk.put_value(before);
         let grown = chunk.size_bytes() - size_before;
         self.bytes += grown;
+    }
+
+    /// Returns the chunk for the next change, which is a new one if the newest is full.
+    fn chunk_for(&mut self, revision: u64) -> &mut Chunk {
+        let is_full = |chunk: &Chunk| chunk.content_bytes() >= CHUNK_BYTES.get();
+        if self.newest.as_deref().is_none_or(|chunk| is_full(chunk) && chunk.last() < revision) {
+            self.start_chunk(revision);
+        }
+        self.last_chunk()
     }
 
     /// Ends the change that was started last. `after` is the new version, or `None` if the key was
@@ -340,16 +363,16 @@ impl History {
     pub(super) fn share_values(&mut self, keys: &Tree<Value, Count>) {
         for nth in 0..self.last_chunk().len() {
             for side in [Side::Before, Side::After] {
-                if let Some((index, original)) = self.find_original(nth, side, keys) {
-                    self.last_chunk().large[index] = original;
+                if let Some((place, original)) = self.find_original(nth, side, keys) {
+                    *self.last_chunk().value_mut(place) = original;
                 }
             }
         }
     }
 
-    /// Finds another copy of a large value in the newest chunk. Returns the value's index in that
+    /// Finds another copy of a large value in the newest chunk. Returns the value's place in that
     /// chunk, and the other copy.
-    fn find_original(&self, nth: usize, side: Side, keys: &Tree<Value, Count>) -> Option<(usize, Value)> {
+    fn find_original(&self, nth: usize, side: Side, keys: &Tree<Value, Count>) -> Option<(Place, Value)> {
         let chunk = self.newest.as_ref().filter(|chunk| !chunk.large.is_empty())?;
         let change = chunk.nth(nth);
         let Version::Shared(value) = change.version(side) else { return None };
@@ -358,7 +381,7 @@ impl History {
             Side::After => Version::Shared(keys.get(change.key)?),
         };
         let Version::Shared(original) = original else { return None };
-        (original == value).then(|| (chunk.index_of(value), original.clone()))
+        chunk.place_of(change.version(side)).filter(|_| original == value).map(|place| (place, original.clone()))
     }
 }
 

@@ -24,9 +24,53 @@ enum Storage {
 }
 
 impl Key {
+    /// Joins two parts. A short key needs no allocation.
+    pub fn concat(start: &[u8], end: &[u8]) -> Self {
+        let len = start.len() + end.len();
+        if len > INLINE_BYTES_MAX {
+            return Key::from(&[start, end].concat()[..]);
+        }
+        let mut inline = [0; INLINE_BYTES_MAX];
+        inline[..start.len()].copy_from_slice(start);
+        inline[start.len()..len].copy_from_slice(end);
+        Key(Storage::Inline(len as u8, inline))
+    }
+
+    /// Compares the key with the `wanted` one. Most comparisons of short keys are decided by two
+    /// numbers, which is several times faster than a call to `memcmp`.
+    #[inline]
+    pub fn cmp_with(&self, wanted: SearchKey<'_>) -> Ordering {
+        let padded = match &self.0 {
+            Storage::Inline(_, bytes) => &bytes[..],
+            Storage::Allocated(bytes) => bytes,
+        };
+        let head = u128::from_be_bytes(*padded.first_chunk().expect("a key takes at least 22 bytes"));
+        head.cmp(&wanted.head).then_with(|| self[..].cmp(wanted.bytes))
+    }
+
     /// Returns whether the key has an allocation that no clone shares.
     pub fn owns_allocation(&self) -> bool {
         matches!(&self.0, Storage::Allocated(bytes) if bytes.is_unique())
+    }
+}
+
+/// A key that is prepared for many comparisons.
+#[derive(Debug, Clone, Copy)]
+pub struct SearchKey<'k> {
+    /// The first 16 bytes as a big-endian number, padded with zeros.
+    head: u128,
+    bytes: &'k [u8],
+}
+
+impl<'k> SearchKey<'k> {
+    #[inline]
+    pub fn new(bytes: &'k [u8]) -> Self {
+        let padded = || {
+            let mut head = [0; 16];
+            head[..bytes.len()].copy_from_slice(bytes);
+            head
+        };
+        SearchKey { head: u128::from_be_bytes(bytes.first_chunk().copied().unwrap_or_else(padded)), bytes }
     }
 }
 
@@ -81,12 +125,13 @@ mod tests {
     #[test]
     fn keys_are_ordered_by_their_bytes() {
         let bytes = |len: usize| [vec![0; len], vec![255; len], [vec![7; len], vec![0]].concat()];
-        let all: Vec<Vec<u8>> = [0, 1, 21, 22, 23, 100].into_iter().flat_map(bytes).collect();
+        let all: Vec<Vec<u8>> = [0, 1, 15, 16, 21, 22, 23, 100].into_iter().flat_map(bytes).collect();
         for (one, other) in all.iter().flat_map(|one| all.iter().map(move |other| (one, other))) {
             let key = Key::from(&one[..]);
             let clone = Key::from(&one[..]).clone();
             let other_key = Key::from(&other[..]);
             assert_eq!((key.cmp(&other_key), key == other_key), (one.cmp(other), one == other), "{one:?} {other:?}");
+            assert_eq!(key.cmp_with(SearchKey::new(other)), one.cmp(other), "{one:?} {other:?}");
             assert_eq!(&clone[..], &one[..]);
         }
     }

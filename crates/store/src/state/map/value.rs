@@ -5,7 +5,11 @@
 //! holds only pointers. A new value of about the same size overwrites the old value in place,
 //! unless the old value is shared. Overwriting is faster than freeing and allocating memory, which
 //! usually misses the CPU cache.
+//!
+//! A version that *keeps* the bytes of the previous version, as after a change of the TTL, has only
+//! revisions of its own, and points to those bytes.
 
+use std::borrow::Cow;
 use std::hint::black_box;
 use std::iter::repeat_n;
 
@@ -13,7 +17,7 @@ use bytes::Bytes;
 use integer_encoding::VarInt;
 use raftkv_base::rare_paths::Threshold;
 use serde::{Deserialize, Serialize};
-use triomphe::ThinArc;
+use triomphe::{Arc, ThinArc};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::relocation::{Defragmentation, MOVED_BYTES_MAX, Relocate};
@@ -24,9 +28,8 @@ pub(crate) const COPIED_VALUE_BYTES_MAX: usize = 4 << 10;
 /// The same limit, as a threshold that the simulation can lower.
 const SMALL_BYTES_MAX: Threshold = Threshold { normal: COPIED_VALUE_BYTES_MAX, tiny: 2 };
 
-/// A value is allocated in *steps* of this size, because allocators round up to such a multiple
-/// anyway. The padding in the last step lets the value grow a little in place.
-const ALLOCATION_STEP_BYTES: usize = 16;
+/// A value is allocated in *steps* of this size.
+const ALLOCATION_STEP_BYTES: usize = 8;
 
 const VARINT_BYTES_MAX: usize = 10;
 
@@ -69,22 +72,41 @@ pub struct KeyValue {
 }
 
 /// The value of a key, in one allocation: the length of the padding at the end, the revisions as
-/// varints, the value, and the padding.
+/// varints, the value unless it is kept, and the padding.
 #[derive(Debug, Clone)]
-pub struct Value(ThinArc<(), [u8; ALLOCATION_STEP_BYTES]>);
+pub struct Value(ThinArc<Option<Arc<KeptBytes>>, [u8; ALLOCATION_STEP_BYTES]>);
+
+/// The bytes that consecutive versions of a key share.
+#[derive(Debug)]
+struct KeptBytes {
+    /// The version in whose allocation the bytes are.
+    owner: Value,
+    /// The hash of the bytes, so that a new version does not have to read them.
+    hash: u64,
+}
 
 impl Value {
     pub(crate) fn new(value: &[u8], revisions: Revisions) -> Self {
+        Value::allocate(None, value, revisions)
+    }
+
+    /// Returns another version that shares the bytes of this one.
+    pub(crate) fn with_revisions(&self, revisions: Revisions) -> Self {
+        let share = || Arc::new(KeptBytes { owner: self.clone(), hash: self.bytes_hash() });
+        Value::allocate(Some(self.0.header.header.clone().unwrap_or_else(share)), &[], revisions)
+    }
+
+    fn allocate(kept: Option<Arc<KeptBytes>>, value: &[u8], revisions: Revisions) -> Self {
         let numbers = PackedRevisions::new(revisions);
         let steps = repeat_n([0; ALLOCATION_STEP_BYTES], steps(&numbers, value));
-        let mut new = Value(ThinArc::from_header_and_iter((), steps));
+        let mut new = Value(ThinArc::from_header_and_iter(kept, steps));
         assert!(new.overwrite(value, &numbers), "the allocation is new");
         new
     }
 
     /// Replaces this value. The result equals that of [`Value::new`].
     pub(crate) fn replace(&mut self, value: &[u8], revisions: Revisions) {
-        if !self.overwrite(value, &PackedRevisions::new(revisions)) {
+        if self.has_kept_bytes() || !self.overwrite(value, &PackedRevisions::new(revisions)) {
             *self = Value::new(value, revisions);
         }
     }
@@ -96,7 +118,7 @@ impl Value {
             return false;
         }
         self.0.with_arc_mut(|packed| {
-            let Some(own) = triomphe::Arc::get_mut(packed) else { return false };
+            let Some(own) = Arc::get_mut(packed) else { return false };
             let (padding, rest) = own.slice_mut().as_flattened_mut().split_at_mut(1);
             let (old_numbers, rest) = rest.split_at_mut(numbers.len);
             padding[0] = (rest.len() - value.len()) as u8;
@@ -106,19 +128,44 @@ impl Value {
         })
     }
 
-    /// Returns the revisions and the value as one slice, without padding.
-    pub(crate) fn packed(&self) -> &[u8] {
+    fn kept(&self) -> Option<&KeptBytes> {
+        self.0.header.header.as_deref()
+    }
+
+    /// Returns whether this version shares the bytes of another one.
+    pub(crate) fn has_kept_bytes(&self) -> bool {
+        self.kept().is_some()
+    }
+
+    /// Returns the revisions and the value as one slice, without padding. It copies kept bytes.
+    pub(crate) fn packed(&self) -> Cow<'_, [u8]> {
+        if self.has_kept_bytes() { [self.own_bytes(), self.parts().1].concat().into() } else { self.own_bytes().into() }
+    }
+
+    /// Returns the length of [`Value::packed`].
+    pub(crate) fn packed_len(&self) -> usize {
+        self.own_bytes().len() + self.kept().map_or(0, |kept| kept.owner.parts().1.len())
+    }
+
+    /// Returns the hash of the value without its revisions.
+    pub(crate) fn bytes_hash(&self) -> u64 {
+        self.kept().map_or_else(|| xxh3_64(self.parts().1), |kept| kept.hash)
+    }
+
+    /// Returns the content of this allocation, without padding.
+    fn own_bytes(&self) -> &[u8] {
         let packed = self.0.slice.as_flattened();
         &packed[1..packed.len() - usize::from(packed[0])]
     }
 
     /// Returns the revisions and the bytes of the value.
     pub(crate) fn parts(&self) -> (Revisions, &[u8]) {
-        unpack(self.packed())
+        let (revisions, own) = unpack(self.own_bytes());
+        (revisions, self.kept().map_or(own, |kept| unpack(kept.owner.own_bytes()).1))
     }
 
     pub(crate) fn revisions(&self) -> Revisions {
-        let (revisions, _) = self.parts();
+        let (revisions, _) = unpack(self.own_bytes());
         revisions
     }
 
@@ -148,8 +195,7 @@ impl Value {
         let value = if value.len() <= SMALL_BYTES_MAX.get() {
             Bytes::copy_from_slice(value)
         } else {
-            let packed = self.packed().len();
-            Bytes::from_owner(SharedValue(self.clone())).slice(packed - value.len()..)
+            Bytes::from_owner(SharedValue(self.clone()))
         };
         KeyValue { value, revisions }
     }
@@ -160,7 +206,7 @@ struct SharedValue(Value);
 
 impl AsRef<[u8]> for SharedValue {
     fn as_ref(&self) -> &[u8] {
-        self.0.packed()
+        self.0.parts().1
     }
 }
 
@@ -173,16 +219,19 @@ impl Countable for Value {
 
 impl PartialEq for Value {
     fn eq(&self, other: &Self) -> bool {
-        self.packed() == other.packed()
+        self.parts() == other.parts()
     }
 }
 
 impl Eq for Value {}
 
 /// Returns how many steps of `ALLOCATION_STEP_BYTES` hold the padding's length (one byte), the
-/// revisions and the value. The result excludes the header of `ThinArc`, which takes one more step.
+/// revisions and the value. The result excludes the header of `ThinArc`, which takes three steps.
+///
+/// The number is odd, because allocators round up to a multiple of 16 bytes anyway. The padding
+/// lets the value grow a little in place.
 fn steps(numbers: &PackedRevisions, value: &[u8]) -> usize {
-    (1 + numbers.len + value.len()).div_ceil(ALLOCATION_STEP_BYTES)
+    (1 + numbers.len + value.len()).div_ceil(ALLOCATION_STEP_BYTES) | 1
 }
 
 /// [`Revisions`] as four varints. `modify` is stored as its distance from `create`.
@@ -236,16 +285,22 @@ pub(crate) fn take_number(bytes: &mut &[u8]) -> Option<u64> {
 /// Returns a key's contribution to the content hash. Contributions are summed, so their order does
 /// not matter, and a write hashes only one key.
 pub(crate) fn hash(key: &[u8], value: &[u8], revisions: Revisions) -> u64 {
+    hash_with(key, xxh3_64(value), revisions)
+}
+
+/// Like [`hash`], from the result of [`Value::bytes_hash`].
+pub(crate) fn hash_with(key: &[u8], bytes_hash: u64, revisions: Revisions) -> u64 {
     let Revisions { create, modify, version, lease } = revisions;
-    let numbers = [xxh3_64(key), xxh3_64(value), create, modify, version, lease].map(u64::to_le_bytes);
+    let numbers = [xxh3_64(key), bytes_hash, create, modify, version, lease].map(u64::to_le_bytes);
     xxh3_64(numbers.as_flattened())
 }
 
 impl Defragmentation {
-    /// Replaces a value by a copy, unless it is large.
+    /// Replaces a value by a copy, unless it is large, or other versions share its bytes.
     pub(crate) fn move_value(&mut self, value: &mut Value) {
         let (revisions, bytes) = value.parts();
-        if bytes.len() <= MOVED_BYTES_MAX {
+        let is_shared = value.0.header.header.as_ref().is_some_and(|kept| !kept.is_unique() || kept.owner.owners() > 1);
+        if bytes.len() <= MOVED_BYTES_MAX && !is_shared {
             self.count(bytes.len());
             *value = Value::new(bytes, revisions);
         }

@@ -45,7 +45,7 @@ impl SavedVersions {
         }
         let version = match change.before {
             _ if keys_only => Value::new(&[], revisions),
-            Version::Shared(shared) => shared.clone(),
+            Version::Shared(shared) | Version::Kept(shared) => shared.clone(),
             Version::Small(_) | Version::Absent => Value::new(value, revisions),
         };
         self.size_bytes += size_bytes(change.key, &version);
@@ -61,7 +61,7 @@ impl SavedVersions {
 }
 
 fn size_bytes(key: &[u8], version: &Value) -> usize {
-    KEY_OVERHEAD_BYTES as usize + key.len() + version.packed().len()
+    KEY_OVERHEAD_BYTES as usize + key.len() + version.packed_len()
 }
 
 impl State {

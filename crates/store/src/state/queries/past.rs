@@ -168,9 +168,7 @@ impl State {
                     return Ok(HistoryPage { changes, next: Some(next) });
                 }
 
-                let before_bytes = change.before.packed().map_or(0, <[u8]>::len);
-                let after_bytes = change.after.packed().map_or(0, <[u8]>::len);
-                let bytes = change.key.len() + before_bytes + after_bytes;
+                let bytes = change.key.len() + change.before.packed_len() + change.after.packed_len();
                 work_limit.copy(bytes)?;
                 page_bytes += bytes;
                 changes.push(PastChange {

@@ -166,3 +166,55 @@ fn history_begins_at_time_of_first_entry() {
     state.apply_after(100, Command::Put { key: b"a", value: b"1" });
     assert_eq!([99, 100, 199, 200].map(|millis| state.revision_at(millis)), [None, Some(1), Some(1), Some(2)]);
 }
+
+const MINUTE_MILLIS: u64 = 60_000;
+
+/// Returns a state in which 3,000 keys expire at the Unix time of one minute, and `LAST` after a
+/// TTL of one minute.
+fn state_with_deadlines(has_ttl_format: bool) -> State {
+    let mut state = State::bootstrapped(1);
+    for name in 0..3 * EXPIRED_MAX.get() as u16 {
+        let name = name.to_be_bytes();
+        state.apply_one(Envelope { has_ttl_format, ..txn(put(&name, LeaseOption::UnixMillis(MINUTE_MILLIS))).into() });
+    }
+    state.apply_one(txn(put(LAST, LeaseOption::TtlMillis(MINUTE_MILLIS))));
+    state
+}
+
+fn apply_clock_entry(state: &mut State, term: u64, time: Timestamp) {
+    let index = state.applied() + 1;
+    let payload = crate::testing::payload(index, time, &Envelope::default());
+    state.before_entry(&Entry::new(LogPosition { index, term }, &payload), &[Envelope::default()], &());
+}
+
+#[test]
+fn outage_ends_absolute_deadlines_but_no_ttl() {
+    let mut data = Vec::new();
+    write_snapshot(&state_with_deadlines(true), &mut data).unwrap();
+    // All members have restarted, or were paused.
+    for term in [2, 1] {
+        let mut state = read_snapshot(&data[..]).unwrap();
+        let at = |unix_millis| Timestamp { clock_millis: 1000, unix_millis };
+        assert!(!state.has_missed_deadline(term, at(MINUTE_MILLIS)));
+        assert!(state.has_missed_deadline(term, at(MINUTE_MILLIS + 1)));
+        apply_clock_entry(&mut state, term, at(MINUTE_MILLIS + 1));
+        assert_eq!((state.len(), state.get(LAST).is_some()), (1, true));
+    }
+}
+
+#[test]
+fn absolute_mass_expiry_does_not_hold_up_reads() {
+    let mut state = state_with_deadlines(true);
+    let late = state.log_time().after(MINUTE_MILLIS + 1);
+    assert!(!state.has_missed_deadline(1, late));
+    assert!(state.has_missed_deadline(2, late), "an election counts as an outage");
+    apply_clock_entry(&mut state, 1, late);
+    assert_eq!((state.len(), state.next_clock_entry()), (2 * EXPIRED_MAX.get() + 1, Some(state.time().clock)));
+}
+
+#[test]
+fn older_format_converts_a_deadline_to_a_ttl() {
+    let mut state = state_with_deadlines(false);
+    apply_clock_entry(&mut state, 2, Timestamp { clock_millis: 1000, unix_millis: 2 * MINUTE_MILLIS });
+    assert_eq!(state.len(), 3 * EXPIRED_MAX.get() + 1);
+}

@@ -18,9 +18,13 @@ const FORMAT: u8 = 10;
 /// The first byte of a snapshot with *open* leases, which the leader renews in its memory. Version
 /// 0.4 cannot read this format.
 const OPEN_LEASES_FORMAT: u8 = 11;
-/// The kinds of leases. An open lease has one more field.
+/// The first byte of a snapshot of a store that has applied an envelope in command format 15. It
+/// adds absolute deadlines and kept values. Version 0.7 cannot read this format.
+const TTL_FORMAT: u8 = 12;
+/// The kinds of leases. An open or an absolute lease has one more field.
 const GRANTED_LEASE: u64 = 0;
 const SINGLE_KEY_LEASE: u64 = 1;
 const OPEN_LEASE: u64 = 2;
+const ABSOLUTE_LEASE: u64 = 3;
 /// Memory to reserve before the bytes arrive, and bytes to read or write in one step.
 const STEP_BYTES: Threshold = Threshold { normal: 64 << 10, tiny: 256 };

@@ -5,13 +5,14 @@
 //! it goes. It keeps only the users, the lease IDs, and the key names of two history chunks.
 
 use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use raftkv_log::{COMMAND_BYTES_MAX, MemberId, Timestamp};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::{FORMAT, OPEN_LEASE, OPEN_LEASES_FORMAT, SINGLE_KEY_LEASE, STEP_BYTES};
+use super::{ABSOLUTE_LEASE, FORMAT, OPEN_LEASE, OPEN_LEASES_FORMAT, SINGLE_KEY_LEASE, STEP_BYTES, TTL_FORMAT};
 use crate::clocks::StoreInstant;
 use crate::command;
 use crate::state::State;
@@ -34,7 +35,7 @@ const PAIR_BYTES_MAX: usize = COMMAND_BYTES_MAX;
 #[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum InvalidSnapshot {
     #[error(
-        "the snapshot has format {0}, but this version of raftkv reads {FORMAT} and {OPEN_LEASES_FORMAT}: use the \
+        "the snapshot has format {0}, but this version of raftkv reads {FORMAT} to {TTL_FORMAT}: use the \
          version that wrote it"
     )]
     OtherFormat(u8),
@@ -76,7 +77,9 @@ pub fn read_corrupt(data: impl Read) -> (State, Option<InvalidSnapshot>) {
 
 /// Reads the revision at the start of a snapshot, without checking the rest.
 pub fn read_revision(data: impl Read) -> Result<u64, InvalidSnapshot> {
-    read_start(&mut HashedReader::new(data)).map(|(_, revision)| revision)
+    let mut state = State::default();
+    read_start(&mut HashedReader::new(data), &mut state)?;
+    Ok(state.revision)
 }
 
 /// Reads the number of keys near the start of a snapshot, without checking the rest.
@@ -86,17 +89,20 @@ pub fn read_key_count(data: impl Read) -> Result<u64, InvalidSnapshot> {
     input.number()
 }
 
-/// Returns the applied index and the revision.
-fn read_start(input: &mut HashedReader<impl Read>) -> Result<(u64, u64), InvalidSnapshot> {
+/// Reads the format, the applied index and the revision.
+fn read_start(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<(), InvalidSnapshot> {
     match input.array()? {
-        [FORMAT | OPEN_LEASES_FORMAT] => Ok((input.number()?, input.number()?)),
-        [format] => Err(InvalidSnapshot::OtherFormat(format)),
+        [FORMAT | OPEN_LEASES_FORMAT] => {}
+        [TTL_FORMAT] if command::format::newest() >= command::TTL_FORMAT => state.has_ttl_format = true,
+        [format] => return Err(InvalidSnapshot::OtherFormat(format)),
     }
+    [state.applied, state.revision] = input.numbers()?;
+    Ok(())
 }
 
 /// Reads the fields that precede the keys. Returns the expected content hash.
 fn read_before_keys(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<u64, InvalidSnapshot> {
-    (state.applied, state.revision) = read_start(input)?;
+    read_start(input, state)?;
     [state.compacted, state.next_compaction, state.clock.0, state.history_bytes_max] = input.numbers()?;
     let content_hash = input.number()?;
     state.log_hash = input.number()?;
@@ -225,7 +231,7 @@ const CORRUPT_HISTORY: InvalidSnapshot = InvalidSnapshot::Corrupt("a part of its
 /// Reads the history, and rebuilds the index of deleted keys from it.
 fn read_history(input: &mut HashedReader<impl Read>, state: &mut State, mode: Mode) -> Result<(), InvalidSnapshot> {
     for _ in 0..input.number()? {
-        let chunk = read_chunk(input, mode)?;
+        let chunk = read_chunk(input, state.has_ttl_format, mode)?;
         if !state.history.push(chunk, state.revision) {
             return Err(CORRUPT_HISTORY);
         }
@@ -239,6 +245,7 @@ fn read_history(input: &mut HashedReader<impl Read>, state: &mut State, mode: Mo
     if mode == Mode::Discard {
         return Ok(());
     }
+    state.history.restore_kept_bytes(&state.keys);
     index_deleted_keys(state);
     Ok(())
 }
@@ -253,7 +260,7 @@ fn index_deleted_keys(state: &mut State) {
     }
 }
 
-fn read_chunk(input: &mut HashedReader<impl Read>, mode: Mode) -> Result<Chunk, InvalidSnapshot> {
+fn read_chunk(input: &mut HashedReader<impl Read>, has_ttl_format: bool, mode: Mode) -> Result<Chunk, InvalidSnapshot> {
     let mut chunk = Chunk::default();
     chunk.first = input.number()?;
     let [change_count, large_value_count] = input.numbers()?;
@@ -269,6 +276,12 @@ fn read_chunk(input: &mut HashedReader<impl Read>, mode: Mode) -> Result<Chunk, 
         let packed = input.bytes()?;
         let (revisions, value) = try_unpack(&packed).ok_or(CORRUPT_HISTORY)?;
         chunk.large.push(if mode == Mode::Load { Value::new(value, revisions) } else { placeholder.clone() });
+    }
+    let kept_count = if has_ttl_format { input.number()? } else { 0 };
+    for _ in 0..kept_count {
+        let (revisions, _) = try_unpack(&input.bytes()?).ok_or(CORRUPT_HISTORY)?;
+        // The bytes follow once the whole history is read.
+        chunk.kept.push(Value::new(&[], revisions));
     }
     chunk.bytes = input.bytes()?.into();
     for _ in 0..input.number()? {
@@ -300,14 +313,17 @@ fn read_leases(
     for _ in 0..input.number()? {
         let [id, ttl_millis] = input.numbers()?;
         let kind = input.number()?;
-        ensure(kind <= OPEN_LEASE, "a lease has an unknown kind")?;
-        let is_of_key = kind == SINGLE_KEY_LEASE;
+        let is_absolute = kind == ABSOLUTE_LEASE && state.has_ttl_format;
+        ensure(kind <= OPEN_LEASE || is_absolute, "a lease has an unknown kind")?;
+        let is_of_key = kind == SINGLE_KEY_LEASE || is_absolute;
+        let unix_millis = if is_absolute { NonZeroU64::new(input.number()?) } else { None };
         let opening = if kind == OPEN_LEASE { Some(input.number()?) } else { None };
         ensure(id > last, "its leases are not in order")?;
         last = id;
         let term = input.number()?;
         let grace_millis = input.number_u32()?;
-        let lease = Lease { ttl_millis, is_of_key, deadline: StoreInstant(input.number()?), term, grace_millis };
+        let deadline = StoreInstant(input.number()?);
+        let lease = Lease { ttl_millis, is_of_key, deadline, term, grace_millis, unix_millis };
         let owner = input.text()?;
         // Both lists are sorted by ID, so only the first missing lease can match.
         missing = missing.strip_prefix(&[id]).unwrap_or(missing);

@@ -94,7 +94,7 @@ fn cut_or_flipped_snapshot_is_rejected() {
     assert_damage_is_rejected(&encode(&state_with_users(10_000)), 997);
     let longer = [&whole[..], &[0]].concat();
     assert!(read_snapshot(&longer[..]).unwrap_err().to_string().contains("trailing bytes"));
-    let other = [&[OPEN_LEASES_FORMAT + 1], &whole[1..]].concat();
+    let other = [&[TTL_FORMAT + 1], &whole[1..]].concat();
     assert!(read_snapshot(&other[..]).unwrap_err().to_string().contains("use the version that wrote it"));
 }
 

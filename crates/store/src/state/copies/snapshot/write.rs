@@ -12,7 +12,9 @@ use parking_lot::Mutex;
 use raftkv_log::MemberId;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::{FORMAT, GRANTED_LEASE, OPEN_LEASE, OPEN_LEASES_FORMAT, SINGLE_KEY_LEASE, STEP_BYTES};
+use super::{
+    ABSOLUTE_LEASE, FORMAT, GRANTED_LEASE, OPEN_LEASE, OPEN_LEASES_FORMAT, SINGLE_KEY_LEASE, STEP_BYTES, TTL_FORMAT,
+};
 use crate::command;
 use crate::state::State;
 use crate::state::auth::role::Permissions;
@@ -20,7 +22,7 @@ use crate::state::auth::{Auth, User};
 use crate::state::deletions::{DeletedSpan, Deletions};
 use crate::state::history::{Author, ChangeStart, RevisionOrigin};
 use crate::state::leases::UnplannedElection;
-use crate::state::map::value::{Revisions, hash};
+use crate::state::map::value::{PackedRevisions, Revisions, hash};
 
 /// Writes the whole state. Fails with [`io::ErrorKind::InvalidData`] before the end if its keys and
 /// values do not match their hash.
@@ -68,9 +70,21 @@ impl SnapshotCopy {
     }
 }
 
+/// Returns the oldest format that can hold a state, so that older members can read the snapshot
+/// during an upgrade.
+fn oldest_format(state: &State) -> u8 {
+    if state.has_ttl_format {
+        TTL_FORMAT
+    } else if state.leases.open_count() > 0 {
+        OPEN_LEASES_FORMAT
+    } else {
+        FORMAT
+    }
+}
+
 /// Encodes the header: the format, the revisions, the hashes and the users.
 fn encode_before_keys(state: &State, block: &mut PendingBlock) {
-    block.put(&[if state.leases.open_count() > 0 { OPEN_LEASES_FORMAT } else { FORMAT }]);
+    block.put(&[oldest_format(state)]);
     let State { applied, revision, compacted, next_compaction, clock, history_bytes_max, .. } = *state;
     block.numbers([applied, revision, compacted, next_compaction, clock.0, history_bytes_max]);
     block.numbers([state.content_hash, state.log_hash]);
@@ -164,8 +178,16 @@ fn write_chunk(writer: &mut BlockWriter<'_>, nth: usize) -> io::Result<()> {
         })
     })?;
     writer.encode_list(|state, done, block| {
-        block.fill(&state.history.chunk(nth).large[done..], |block, value| block.bytes(value.packed()))
+        block.fill(&state.history.chunk(nth).large[done..], |block, value| block.bytes(&value.packed()))
     })?;
+    if writer.copy.with(|state| state.has_ttl_format)? {
+        writer.encode(|state, block| block.number(state.history.chunk(nth).kept.len() as u64))?;
+        writer.encode_list(|state, done, block| {
+            block.fill(&state.history.chunk(nth).kept[done..], |block, value| {
+                block.bytes(PackedRevisions::new(value.revisions()).bytes());
+            })
+        })?;
+    }
     writer.encode_bytes(|state| &state.history.chunk(nth).bytes)?;
     writer.encode(|state, block| {
         let origins = &state.history.chunk(nth).origins;
@@ -192,9 +214,10 @@ fn write_leases(writer: &mut BlockWriter<'_>) -> io::Result<()> {
     writer.encode_list(|State { leases, .. }, done, block| {
         block.fill(leases.iter_from(done), |block, (id, lease)| {
             block.numbers([id, lease.ttl_millis]);
-            match leases.opening(id) {
-                Some(opening) => block.numbers([OPEN_LEASE, opening]),
-                None => block.number(if lease.is_of_key { SINGLE_KEY_LEASE } else { GRANTED_LEASE }),
+            match (leases.opening(id), lease.absolute_deadline()) {
+                (Some(opening), _) => block.numbers([OPEN_LEASE, opening]),
+                (None, Some(deadline)) => block.numbers([ABSOLUTE_LEASE, deadline.0]),
+                (None, None) => block.number(if lease.is_of_key { SINGLE_KEY_LEASE } else { GRANTED_LEASE }),
             }
             block.number(lease.term);
             block.put(&lease.grace_millis.to_le_bytes());

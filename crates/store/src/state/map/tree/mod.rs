@@ -297,9 +297,15 @@ impl<V: Clone, S: SubtreeSummary<V>> Tree<V, S> {
     pub fn remove(&mut self, key: &[u8]) -> Option<V> {
         // Do not copy the path if the key does not exist.
         let summary = S::of(self.get(key)?);
+        Some(self.remove_existing(key, summary))
+    }
+
+    /// Like [`Tree::remove`] with one search instead of two. The key must exist, and its value must
+    /// have this summary.
+    pub fn remove_existing(&mut self, key: &[u8], summary: S) -> V {
         let value = self.root.remove(key, summary);
         self.collapse_root();
-        Some(value)
+        value
     }
 
     /// Removes the keys from `start` on while `is_in_range` holds, and passes them to `removed` in

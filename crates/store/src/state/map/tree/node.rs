@@ -13,7 +13,7 @@ use arrayvec::ArrayVec;
 use triomphe::Arc;
 
 use super::{CACHE_LINE_BYTES, SubtreeSummary};
-use crate::state::map::key::Key;
+use crate::state::map::key::{Key, SearchKey};
 
 /// The capacities of the nodes. A leaf then takes 1 KiB if a value is a pointer, and an inner node
 /// takes 1.5 KiB.
@@ -258,7 +258,8 @@ fn separator<T>(slots: &[(Key, T)]) -> Key {
 
 /// Returns the index of the key, or an error with its insertion point.
 pub fn find<V>(leaf: &[(Key, V)], key: &[u8]) -> Result<usize, usize> {
-    leaf.binary_search_by(|(other, _)| other[..].cmp(key))
+    let key = SearchKey::new(key);
+    leaf.binary_search_by(|(other, _)| other.cmp_with(key))
 }
 
 /// Whether the key sorts after all slots. This saves the binary search when keys are inserted in
@@ -269,7 +270,8 @@ fn is_after<T>(slots: &[(Key, T)], key: &Key) -> bool {
 
 /// Returns the index of the child that may contain the key.
 pub fn child<T>(inner: &[(Key, T)], key: &[u8]) -> usize {
-    inner.partition_point(|(separator, _)| separator[..] <= *key) - 1
+    let key = SearchKey::new(key);
+    inner.partition_point(|(separator, _)| separator.cmp_with(key).is_le()) - 1
 }
 
 /// Touches each cache line, so that a search finds the slots in the cache.
