@@ -1,5 +1,5 @@
 //! A separate type for each clock, so that mixing up two clocks is a compile error.
-//! `docs/design/store/time.md` describes the rules of each clock.
+//! `docs/design/store.md` describes the rules of each clock.
 //!
 //! The clocks agree until the first outage. They then drift apart, because each clock skips a
 //! different part of an outage. Only these functions convert between them:

@@ -1,5 +1,5 @@
 //! The journal: a queue of the changes that the leader has not yet uploaded to the backup archive.
-//! See `docs/design/backup/backups.md`.
+//! See `docs/design/backups.md`.
 //!
 //! The journal is part of the replicated state. So a new leader continues where its predecessor
 //! stopped, and neither a compaction nor a restart loses a change. Unlike the history, it also has

@@ -1,4 +1,4 @@
-//! The model's clock, and the leases that expire by it. `docs/design/store/time.md` has the rules.
+//! The model's clock, and the leases that expire by it. `docs/design/store.md` has the rules.
 //!
 //! Clients cannot renew their leases without a leader, so an unplanned election gives each lease
 //! extra time, its *grace*. For example, a lease has its deadline at 10 s, the old leader's last
@@ -6,7 +6,7 @@
 //! to find the new leader. Once 10 s have passed, the deadline moves to 17 s.
 //!
 //! An *open* lease does not expire, because the leader renews it in its memory. See
-//! `docs/design/store/renewals.md`.
+//! `docs/design/store.md`.
 
 use std::mem;
 

@@ -1,4 +1,4 @@
-//! The store's clock, and what expires with it. See `docs/design/store/time.md`.
+//! The store's clock, and what expires with it. See `docs/design/store.md`.
 //!
 //! Each entry with commands carries the leader's time. To apply an entry, the store first advances
 //! the clock and expires what is overdue, and then runs the entry's commands. For example:

@@ -1,4 +1,4 @@
-//! Range reads and historical reads. `docs/design/store/state-tree.md` lists what each of them
+//! Range reads and historical reads. `docs/design/store.md` lists what each of them
 //! costs.
 //!
 //! The key map has only the newest version of each key. A read at an older revision starts there,
