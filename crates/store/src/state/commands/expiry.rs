@@ -241,6 +241,10 @@ impl State {
 
     /// Ends an overdue lease, unless an election has extended it. Returns the number of deleted
     /// keys.
+    ///
+    /// A key costs about five times the CPU that Redis needs. Its expiry is a revision with a change
+    /// in the history, and updates five trees, two of them in the random order of the lease IDs. A
+    /// mass expiry also runs on a copy of the state, so each entry copies the nodes that it changes.
     fn expire_lease(&mut self, lease: u64) -> usize {
         if self.leases.apply_grace(lease) {
             count_reached("expiry: an election has extended a lease");
