@@ -13,6 +13,7 @@
 //! watch/          delivers changes to watchers   backup_source.rs   serves scheduled backups
 //! check_timer.rs  paces background checks        renewals/          leases in the leader's memory
 //! undo/           the rules of an undo           write_plan.rs      what a write waits for
+//! long_writes.rs  long writes that share a commit
 //! ```
 
 mod audit;
@@ -24,6 +25,7 @@ mod denial;
 mod error;
 mod leader_entries;
 mod limits;
+mod long_writes;
 mod operations;
 mod renewals;
 mod retry;
@@ -64,6 +66,7 @@ pub use self::denial::Lack;
 pub use self::error::{Error, Outcome};
 pub use self::limits::memory::{DataMemory, HEADROOM_DIVISOR};
 use self::limits::quota::{self, AlarmCause, Quota};
+use self::long_writes::LongWrites;
 pub use self::operations::backup::{Backup, BackupEncoder};
 pub use self::operations::leases::LeaseStatus;
 pub use self::operations::lists::{ListParts, rest_after};
@@ -98,10 +101,6 @@ const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of concurrent long reads. Additional reads wait, so that they cannot occupy every
 /// CPU.
 const LONG_READS_MAX: usize = 2;
-
-/// Maximum number of concurrent long commands. A long command delays all other writes on every
-/// member.
-const LONG_WRITES_MAX: usize = 1;
 
 /// Maximum number of concurrent backup downloads, each of which holds a copy of the state.
 /// Additional downloads wait. The limits of the client port bound that queue.
@@ -153,7 +152,7 @@ pub struct Shared {
     peer_reports: PeerReports,
     server_problems: Arc<ServerProblems>,
     long_reads: FairSemaphore,
-    long_writes: FairSemaphore,
+    long_writes: LongWrites,
     downloads: Arc<Semaphore>,
     undos: FairSemaphore,
     scheduler: operations::script::ScriptScheduler,
@@ -203,7 +202,7 @@ impl Service {
             audit: Audit::default(),
             peer_reports: PeerReports::default(),
             long_reads: FairSemaphore::new(LONG_READS_MAX),
-            long_writes: FairSemaphore::new(LONG_WRITES_MAX),
+            long_writes: LongWrites::new(),
             downloads: Arc::new(Semaphore::new(DOWNLOADS_MAX)),
             undos: FairSemaphore::new(UNDOS_MAX),
             scheduler: Default::default(),

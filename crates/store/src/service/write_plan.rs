@@ -17,7 +17,7 @@ use std::time::Duration;
 use raftkv_log::Space;
 use raftkv_memory_budget::{Account, UNRESERVED_BYTES_MAX};
 
-use crate::command::{Command, Envelope};
+use crate::command::{Command, Envelope, size_bytes};
 use crate::service::limits::results;
 use crate::service::{QUEUE_TIMEOUT, audit};
 
@@ -41,6 +41,8 @@ pub(super) struct Needs {
     /// How long to wait for the permit and the memory together.
     pub timeout: Duration,
     pub is_detached: bool,
+    /// Whether the command may share an envelope with others that wait. See `long_writes.rs`.
+    pub is_shared: bool,
 }
 
 impl WritePlan {
@@ -64,6 +66,10 @@ impl WritePlan {
             // for 60 s. If this write waited longer, it could be applied a second time.
             timeout: if envelope.idempotency_key.is_some() { QUEUE_TIMEOUT } else { Duration::MAX },
             is_detached: takes_permit || is_audited,
+            // An idempotency key belongs to a whole envelope. A shared command waits as a copy.
+            is_shared: envelope.is_long
+                && envelope.idempotency_key.is_none()
+                && matches!(&envelope.commands[..], [txn @ Command::Txn(_)] if account.has_space(size_bytes(txn) as usize)),
         };
         WritePlan { yields_to_scripts, needs: Some(needs) }
     }

@@ -212,9 +212,14 @@ impl Session<'_> {
 
     /// Replicates an envelope once it has what it needs.
     async fn propose_reserved(&self, envelope: &Envelope<'_>, callers: &[&Caller], needs: Needs) -> ProposalResult {
+        if let Needs { is_shared: true, permit_timeout: Some(wait_max), result_bytes, .. } = needs {
+            return self.propose_shared(envelope, result_bytes, wait_max).await;
+        }
         let acquire = async {
             let permit = match needs.permit_timeout {
-                Some(wait_max) => Some(within(wait_max, self.service.long_writes.acquire(self.account())).await?),
+                Some(wait_max) => {
+                    Some(within(wait_max, self.service.long_writes.permit.acquire(self.account())).await?)
+                }
                 None => None,
             };
             Ok::<_, Error>((permit, results::reserve(self.account(), needs.result_bytes).await?))
@@ -390,7 +395,7 @@ pub(crate) fn unexpected(output: &Output) -> ! {
 }
 
 /// Waits for a resource, and gives up as busy after `wait_max`.
-async fn within<T>(wait_max: Duration, wait: impl Future<Output = T>) -> std::result::Result<T, Error> {
+pub(crate) async fn within<T>(wait_max: Duration, wait: impl Future<Output = T>) -> std::result::Result<T, Error> {
     timeout(wait_max, wait).await.map_err(|_| Error::NotApplied(Rejection::Busy))
 }
 
