@@ -274,6 +274,10 @@ fn erase_command_gives_up_on_a_frozen_member() {
     cluster.nodes.swap(0, leader);
     let [node, other, frozen] = &cluster.nodes[..] else { unreachable!() };
     put_secret(node);
+    // The stored result of this transaction has the old value, so the members wait.
+    let txn = serde_json::json!({ "then": [{ "get": { "key": "password" } }] });
+    let post = agent().post(node.endpoint() + "/v1/txn").header("idempotency-key", "a");
+    assert_eq!(post.send(txn.to_string()).unwrap().status(), 200);
     node.put_with_retries("password", "replaced");
 
     let (code, message) = thread::scope(|scope| {

@@ -1,14 +1,16 @@
 //! Takes a snapshot on request, and erases deleted data from the files of this member. See
 //! `docs/design/storage.md`.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raftkv_log::internal;
 use raftkv_log::status::Erasure;
 use tokio::time::{Instant, sleep};
 
-use crate::service::{Consistency, Result, Session};
-use crate::state::{KEPT_MILLIS, Requirement, State};
+use crate::service::session::Guarded;
+use crate::service::{Consistency, KeyRange, Result, Session, StoreInstant};
+use crate::state::{ApplyError, CommandResult, KEPT_MILLIS, OpResult, Output, Requirement, State, WorkLimit};
 
 /// How long an erasure waits for the stored results to expire, and for the upload of the journal.
 const WAIT_MAX: Duration = Duration::from_millis(2 * KEPT_MILLIS);
@@ -62,15 +64,21 @@ impl Session<'_> {
         Ok(self.now(internal::erase_files(&self.service.log).await?))
     }
 
-    /// Catches up, and then waits until the stored results and the journal records that exist now
-    /// have been removed from the state. Both may hold deleted values. Returns false if they remain
+    /// Catches up, and then waits until the journal records that exist now, and the stored results
+    /// that could reveal deleted data, have been removed from the state. Returns false if they remain
     /// after `WAIT_MAX`.
     async fn wait_for_older_copies(&self) -> Result<bool> {
         let deadline = Instant::now() + WAIT_MAX;
-        let (now, offset) = self.read_current(|state| (state.time().clock, state.journal().end().offset)).await?.value;
+        self.wait_for(Consistency::Linearizable).await?;
+        let read = |state: Guarded<'_>, work_limit: &WorkLimit| {
+            let state = state.require(Requirement::Root)?;
+            Ok((newest_revealing_result(state, work_limit)?, state.journal().end().offset))
+        };
+        let (revealing, offset) = self.read_long(read).await?.value;
         let are_gone = |state: &State| {
             let is_uploaded = state.journal().size_bytes() == 0 || state.journal().start().offset >= offset;
-            is_uploaded && state.oldest_result_time().is_none_or(|oldest| oldest > now)
+            is_uploaded
+                && revealing.is_none_or(|newest| state.oldest_result_time().is_none_or(|oldest| oldest > newest))
         };
         loop {
             let checked = self.read_current(are_gone).await?;
@@ -84,5 +92,57 @@ impl Session<'_> {
     async fn read_current<T>(&self, read: impl FnOnce(&State) -> T) -> Result<T> {
         self.wait_for(Consistency::Linearizable).await?;
         self.read_local(|state| Ok(read(state.require(Requirement::Root)?)))
+    }
+}
+
+/// Returns when the newest stored result that could reveal deleted data was written.
+///
+/// A result reveals the keys and values that it returns. It also comes with a hash of its command,
+/// against which a value can be guessed. So the result of a write is harmless only if the
+/// compaction has kept all that it wrote.
+fn newest_revealing_result(
+    state: &State,
+    work_limit: &WorkLimit,
+) -> std::result::Result<Option<StoreInstant>, ApplyError> {
+    let mut newest = None;
+    // For each compacted revision with a result: its time, and its writes that are not found yet.
+    let mut compacted = BTreeMap::<u64, (StoreInstant, usize)>::new();
+    for (time, stored) in state.stored_results() {
+        match stored.and_then(|stored| Some((stored.revision, writes_without_data(&stored)?))) {
+            None => newest = newest.max(Some(time)),
+            Some((revision, writes @ 1..)) if revision < state.compacted() => {
+                compacted.insert(revision, (time, writes));
+            }
+            Some(_) => {}
+        }
+    }
+    if !compacted.is_empty() {
+        for found in state.range_at(&KeyRange::ALL, state.compacted(), work_limit) {
+            if let Some((_, writes)) = found?.1.read().and_then(|kept| compacted.get_mut(&kept.revisions.modify)) {
+                *writes = writes.saturating_sub(1);
+            }
+        }
+    }
+    let discarded = compacted.into_values().filter(|(_, writes)| *writes > 0);
+    Ok(newest.max(discarded.map(|(time, _)| time).max()))
+}
+
+/// Returns how many values a command has written, or `None` if its result has keys or values.
+fn writes_without_data(stored: &CommandResult) -> Option<usize> {
+    fn count(results: &[OpResult]) -> Option<usize> {
+        let writes = results.iter().map(|result| match result {
+            OpResult::Put { prev: None } | OpResult::Appended { .. } => Some(1),
+            OpResult::Put { prev: Some(_) } | OpResult::Added { .. } => None,
+            OpResult::Deleted { prev, .. } => prev.is_empty().then_some(0),
+            OpResult::Got(page) => page.entries.is_empty().then_some(0),
+            OpResult::Txn(nested) => count(&nested.results),
+        });
+        writes.sum()
+    }
+    match &stored.result {
+        Ok(Output::Put) => Some(1),
+        Ok(Output::Txn(txn)) => count(&txn.results),
+        Ok(Output::Granted { .. } | Output::Renewed(_) | Output::Revoked { .. } | Output::Compacted | Output::Done)
+        | Err(_) => Some(0),
     }
 }

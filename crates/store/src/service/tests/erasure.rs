@@ -73,6 +73,14 @@ fn apply_next<'a>(member: &Member, envelope: impl Into<Envelope<'a>>) {
     member.apply(member.service.position().index + 1, envelope);
 }
 
+fn txn(op: Op<'_>) -> Command<'_> {
+    Command::Txn(vec![Block { then: vec![op], ..Block::default() }])
+}
+
+fn get() -> Op<'static> {
+    Op::Get(Query::new(KeyRange::One(b"k".into())))
+}
+
 fn change_journal(member: &Member, change: JournalChange) {
     apply_next(member, Command::RecordBackup { term: 1, record: "", journal: Box::new(change) });
 }
@@ -105,8 +113,10 @@ async fn erasure_reports_files_that_were_set_aside() {
 /// still, so the stored result never expires.
 #[tokio::test(start_paused = true)]
 async fn erasure_reports_a_result_stored_before_it() {
-    let mut missed = Some(Envelope { idempotency_key: Some(b"once"), ..PUT.into() });
-    let remaining = erase(Member::start(), |member, request| {
+    let mut missed = Some(Envelope { idempotency_key: Some(b"once"), ..txn(get()).into() });
+    let member = Member::start();
+    apply_next(&member, PUT);
+    let remaining = erase(member, |member, request| {
         if let Some(write) = missed.take_if(|_| matches!(request, Request::Read { .. })) {
             apply_next(member, write);
         }
@@ -114,6 +124,32 @@ async fn erasure_reports_a_result_stored_before_it() {
     })
     .await;
     assert!(matches!(&remaining[..], [why] if why.contains("stored results")), "{remaining:?}");
+}
+
+/// The store's clock stands still, so an erasure that waits for a result fails.
+#[tokio::test(start_paused = true)]
+async fn erasure_waits_only_for_revealing_results() {
+    let put = |key| Command::Put { key, value: b"1" };
+    let delete = |prev| txn(Op::Delete { keys: KeyRange::One(b"k".into()), prev });
+    // Each command says whether it has an idempotency key.
+    let stories = [
+        ("a kept value", false, [(true, PUT), (true, put(b"other"))]),
+        ("a deletion", false, [(false, PUT), (true, delete(false))]),
+        ("a returned value", true, [(false, PUT), (true, delete(true))]),
+        ("the hash of a deleted value", true, [(true, PUT), (false, delete(false))]),
+        ("the hash of a replaced value", true, [(true, PUT), (false, PUT)]),
+    ];
+    for (story, waits, commands) in stories {
+        let member = Member::start();
+        let compact = (true, Command::Compact { revision: 3 });
+        for (number, (has_key, command)) in (b'a'..).zip(commands.into_iter().chain([compact])) {
+            let key = [number];
+            let is_long = matches!(command, Command::Compact { .. });
+            apply_next(&member, Envelope { idempotency_key: has_key.then_some(&key[..]), is_long, ..command.into() });
+        }
+        assert_eq!(member.service.stats().compacted, 3);
+        assert_eq!(erase(member, |_, request| Some(request)).await.len(), usize::from(waits), "{story}");
+    }
 }
 
 /// Clients keep writing, so the journal is never empty.

@@ -78,8 +78,8 @@ impl Erasure {
         let mut erased = BTreeSet::new();
         while !self.members.is_empty() {
             let members = std::mem::take(&mut self.members);
-            warn(format_args!("erasing the files of {}, which takes about a minute", counted(members.len(), "member")));
-            // Each member first waits for the stored results to expire. So all members start at the
+            warn(format_args!("erasing the files of {}, which may take a minute", counted(members.len(), "member")));
+            // Each member may first wait for stored results to expire. So all members start at the
             // same time, and their waits overlap.
             for (member, remaining) in members.iter().zip(join_all(members.iter().map(ReachedMember::erase)).await) {
                 let remaining = remaining.unwrap_or_else(|error| vec![error.to_string()]);

@@ -19,7 +19,7 @@ const EXAMPLES: &str = "\
 This frees the space of replaced and deleted values. Older revisions can then be read or reverted only from backups.
 
 With --erase, the command first checks that all members respond and have no copy of older data, and otherwise changes
-nothing. It takes a minute or more, and exits with 1 if anything may remain in the members' own files. Backups and
+nothing. It may take a minute, and exits with 1 if anything may remain in the members' own files. Backups and
 copies that you have made keep the data.
 
 Examples:

@@ -1,5 +1,5 @@
 //! An erasure reports success only if each member of this cluster has erased its files. The members
-//! are fakes, because a real one takes a minute.
+//! are fakes, because a real one may take a minute.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
