@@ -18,6 +18,7 @@ pub fn outcome(reply: &Frame) -> OutcomeLabel {
         | ErrorCode::NoProto
         | ErrorCode::NoScript
         | ErrorCode::NotBusy
+        | ErrorCode::OomDeletion
         | ErrorCode::Unsupported
         | ErrorCode::WrongPass
         | ErrorCode::Script => OutcomeLabel::ClientError,
@@ -37,7 +38,8 @@ pub fn error_reply(error: PipelineError) -> Frame {
         }
         Error::Apply(ApplyError::Denied(Denial::Forbidden)) => ErrorCode::NoPerm,
         Error::Apply(ApplyError::Denied(_)) => ErrorCode::NoAuth,
-        Error::StoreFull | Error::DeletionTooLarge { .. } => ErrorCode::Oom,
+        Error::StoreFull => ErrorCode::Oom,
+        Error::DeletionTooLarge { .. } => ErrorCode::OomDeletion,
         Error::Apply(ApplyError::NoSpace) => return ErrorCode::Oom.reply(format!("not applied: {error}")),
         Error::EmptyKey
         | Error::KeyTooLong { .. }

@@ -205,6 +205,8 @@ pub enum ErrorCode {
     NoScript,
     NotBusy,
     Oom,
+    /// A deletion that is too large for the memory. Clients see `Oom`, but the request is at fault.
+    OomDeletion,
     TryAgain,
     Unknown,
     /// A feature that raftkv lacks, or a limit that Redis does not have. With `Err`, phpredis would
@@ -229,7 +231,7 @@ impl ErrorCode {
             ErrorCode::NoProto => "NOPROTO ",
             ErrorCode::NoScript => "NOSCRIPT ",
             ErrorCode::NotBusy => "NOTBUSY ",
-            ErrorCode::Oom => "OOM command not allowed when used memory > 'maxmemory'. ",
+            ErrorCode::Oom | ErrorCode::OomDeletion => "OOM command not allowed when used memory > 'maxmemory'. ",
             ErrorCode::TryAgain => "TRYAGAIN ",
             ErrorCode::Unknown => "UNKNOWN ",
             ErrorCode::Unsupported => "UNSUPPORTED ",

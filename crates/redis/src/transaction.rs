@@ -146,10 +146,10 @@ fn run_all(context: &mut CommandContext<'_, '_>, commands: &[(Database, Vec<Byte
 
 /// Converts the error of a command into the reply of `EXEC`.
 fn abort(error: Frame) -> Frame {
-    use ErrorCode::{ExecAbort, NoAuth, NoPerm, Oom, TryAgain};
+    use ErrorCode::{ExecAbort, NoAuth, NoPerm, Oom, OomDeletion, TryAgain};
     let Frame::Error(code, reason) = &error else { return error };
     // A transaction without a script fails with these codes, too.
-    if matches!(code, NoAuth | NoPerm | Oom | TryAgain) {
+    if matches!(code, NoAuth | NoPerm | Oom | OomDeletion | TryAgain) {
         return error;
     }
     ExecAbort.reply(format!("not applied: {reason}"))
