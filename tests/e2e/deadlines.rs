@@ -10,9 +10,9 @@ use crate::redis_port::{connect, query, start};
 use crate::requirements::require_program;
 
 /// The keys that [`set_deadlines`] writes. All but the last have an absolute deadline.
-const READ_ALL: &str = "MGET exat pxat expireat pexpireat getex script multi relative";
-const ALL_PRESENT: &str = "[v v v v v v v v]";
-const ONLY_RELATIVE: &str = "[nil nil nil nil nil nil nil v]";
+const READ_ALL: &str = "MGET exat pxat expireat pexpireat getex script multi renamed relative";
+const ALL_PRESENT: &str = "[v v v v v v v v v]";
+const ONLY_RELATIVE: &str = "[nil nil nil nil nil nil nil nil v]";
 
 fn unix_seconds() -> u64 {
     UNIX_EPOCH.elapsed().unwrap().as_secs()
@@ -24,7 +24,10 @@ fn set_deadlines(port: u16) -> u64 {
     assert_eq!(query(&mut connection, "MSET expireat v pexpireat v getex v"), "OK");
     let deadline = unix_seconds() + 8;
     for command in [
-        "SET relative v EX 600".to_owned(),
+        "SET old v EX 600".to_owned(),
+        "RENAME old relative".to_owned(),
+        format!("SET old v EXAT {deadline}"),
+        "RENAME old renamed".to_owned(),
         format!("SET exat v EXAT {deadline}"),
         format!("SET pxat v PXAT {deadline}000"),
         format!("EXPIREAT expireat {deadline}"),

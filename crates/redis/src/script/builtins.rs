@@ -4,10 +4,12 @@
 //! service commits their writes atomically.
 
 use bytes::Bytes;
+use raftkv_store::{Block, Expiry, KeyRange, Op};
 
 use super::CommandContext;
+use crate::errors::error_reply;
 use crate::resp::Frame;
-use crate::step::{TimeUnit, is, quote};
+use crate::step::{TimeUnit, is, keys_only, page, quote};
 
 /// `RENAME key newkey`
 pub fn rename(context: &mut CommandContext<'_, '_>, arguments: &[Bytes]) -> Result<Frame, Frame> {
@@ -19,7 +21,7 @@ pub fn renamenx(context: &mut CommandContext<'_, '_>, arguments: &[Bytes]) -> Re
     move_key(context, arguments, &[b"NX"]).map(|is_moved| Frame::Integer(is_moved.into()))
 }
 
-/// Moves a value and its remaining TTL, with these options of `SET`. Returns whether it did.
+/// Moves a value and its expiry, with these options of `SET`. Returns whether it did.
 fn move_key(context: &mut CommandContext<'_, '_>, arguments: &[Bytes], options: &[&[u8]]) -> Result<bool, Frame> {
     let from = &arguments[1];
     let to = &arguments[2];
@@ -28,16 +30,29 @@ fn move_key(context: &mut CommandContext<'_, '_>, arguments: &[Bytes], options: 
         return Ok(false);
     }
 
-    let ttl = ttl_millis(context, from)?.map(|left| left.to_string());
+    let expiry = expiry_option(context, from)?;
     let mut set = [&[b"SET", &to[..], &value], options].concat();
-    if let Some(ttl) = &ttl {
-        set.extend([b"PX", ttl.as_bytes()]);
+    if let Some((option, millis)) = &expiry {
+        set.extend([option.as_bytes(), millis.as_bytes()]);
     }
     let is_set = context.call(&set)? == Frame::OK;
     if is_set {
         context.call(&[b"DEL", from])?;
     }
     Ok(is_set)
+}
+
+/// Returns the option of `SET`, with its argument, that gives another key the expiry of this one.
+///
+/// An absolute deadline must stay absolute, because an outage would extend a relative TTL.
+fn expiry_option(context: &mut CommandContext<'_, '_>, key: &[u8]) -> Result<Option<(&'static str, String)>, Frame> {
+    let stored_key = KeyRange::One(context.database.prefix()?.key(key).into());
+    let read = Block { then: vec![Op::Get(keys_only(stored_key))], ..Block::default() };
+    let result = context.txn.run(read).map_err(|error| error_reply(error.into()))?;
+    if let Some(Expiry::Absolute { deadline }) = page(result).expiry {
+        return Ok(Some(("PXAT", deadline.0.to_string())));
+    }
+    Ok(ttl_millis(context, key)?.map(|left| ("PX", left.to_string())))
 }
 
 /// `INCRBYFLOAT key increment`

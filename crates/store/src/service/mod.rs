@@ -90,8 +90,8 @@ pub use crate::command::{
 use crate::settings::{self, QUOTA_BYTES};
 use crate::state::Summary;
 pub use crate::state::{
-    ApplyError, AuthError, Author, Denial, HistoryCursor, HistoryQuery, Journal, KeyCount, KeyEntry, KeyValue, Moment,
-    OldestMoment, OpResult, Page, PastChange, Requirement, Revisions, Role, TxnResult, User,
+    ApplyError, AuthError, Author, Denial, Expiry, HistoryCursor, HistoryQuery, Journal, KeyCount, KeyEntry, KeyValue,
+    Moment, OldestMoment, OpResult, Page, PastChange, Requirement, Revisions, Role, TxnResult, User,
 };
 use crate::state_machine::{Claims, Store};
 
