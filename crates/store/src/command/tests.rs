@@ -28,6 +28,27 @@ fn envelope_keeps_its_format() {
     assert_eq!(Envelope::decode(&bytes).unwrap().encode(), full.encode());
 }
 
+/// A member of version 0.7 stops at format 15, and reads the same bytes in format 13.
+#[test]
+fn ttl_format_waits_for_the_cluster() {
+    let put = |value, lease| {
+        let then = vec![Op::Put { key: text("k"), value, lease, prev: false }];
+        Envelope::from(Command::Txn(vec![Block { then, ..Block::default() }]))
+    };
+    for (envelope, upgraded_format) in [
+        (put(None, LeaseOption::TtlMillis(5)), 15),
+        (put(Some(text("v")), LeaseOption::UnixMillis(5)), 15),
+        (put(Some(text("v")), LeaseOption::TtlMillis(5)), 13),
+    ] {
+        let mixed = envelope.encode_for(14).unwrap();
+        let upgraded = envelope.encode_for(15).unwrap();
+        assert_eq!((mixed[0], upgraded[0]), (13, upgraded_format));
+        assert_eq!(mixed[1..], upgraded[1..]);
+        assert!(!Envelope::decode(&mixed).unwrap().has_ttl_format);
+        assert_eq!(Envelope::decode(&upgraded).unwrap().has_ttl_format, upgraded_format == 15);
+    }
+}
+
 #[test]
 fn parts_of_commands_keep_their_numbers() {
     fn numbers<T: Serialize, const N: usize>(parts: [T; N]) -> Vec<u8> {

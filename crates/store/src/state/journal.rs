@@ -321,6 +321,22 @@ mod tests {
     }
 
     /// A release may be repeated, or arrive after a later one.
+    /// Archive files contain these bytes, so they must never change.
+    #[test]
+    fn records_of_format_15_keep_their_bytes() {
+        let encode = |record: JournalRecord<'_>| {
+            let mut bytes = Vec::new();
+            command::append_compact(&mut bytes, &record);
+            bytes
+        };
+        let revisions = Revisions { create: 2, modify: 5, version: 3, lease: 9 };
+        assert_eq!(encode(JournalRecord::KeptValue { key: b"k", revisions }), [6, 1, b'k', 2, 5, 3, 9]);
+
+        let deadline = UnixInstant(100);
+        let lease = Lease { term: 4, ..Lease::of_key(20, StoreInstant(10)).until(deadline) };
+        assert_eq!(encode(JournalRecord::AbsoluteLease { id: 9, lease, deadline }), [7, 9, 20, 1, 30, 4, 0, 100]);
+    }
+
     #[test]
     fn releases_in_any_order_keep_the_later_records() {
         let mut whole = recording(u64::MAX);

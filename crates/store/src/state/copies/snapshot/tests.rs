@@ -76,6 +76,28 @@ fn snapshot_keeps_its_format() {
 
 const GOLDEN: (usize, u64) = (51_224, 11_697_506_985_769_503_194);
 
+#[test]
+fn additions_of_format_12_keep_their_bytes() {
+    let put = |key: &'static [u8], value: Option<&'static [u8]>, lease| {
+        let then = vec![Op::Put { key: key.into(), value: value.map(Into::into), lease, prev: false }];
+        Envelope { has_ttl_format: true, ..Command::Txn(vec![Block { then, ..Block::default() }]).into() }
+    };
+    let mut state = State::bootstrapped(1);
+    state.apply_one(Command::Put { key: b"kept", value: &[7; 300] });
+    state.apply_one(put(b"kept", None, LeaseOption::None));
+    state.apply_after(100, put(b"absolute", Some(&b"v"[..]), LeaseOption::UnixMillis(500)));
+    let data = encode(&state);
+    assert_eq!((data[0], read_snapshot(&data[..]).unwrap()), (12, state));
+
+    // The count of kept versions, and the length and the four varints of each.
+    let kept: [u8; 24] = [2, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 2, 0, 1, 0, 4, 0, 0, 0, 2, 1, 2, 0];
+    // The TTL of the lease, its kind, its absolute deadline and its term.
+    let lease = [400, 3, 500, u64::MAX].map(u64::to_le_bytes);
+    for part in [&kept[..], lease.as_flattened()] {
+        assert!(data.windows(part.len()).any(|window| window == part), "the snapshot lacks {part:?}");
+    }
+}
+
 fn assert_damage_is_rejected(whole: &[u8], step: usize) {
     for at in (0..whole.len()).step_by(step) {
         assert!(read_snapshot(&whole[..at]).is_err(), "cut at {at}");
