@@ -22,7 +22,7 @@ use crate::retry::FailedAttempts;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(25);
 /// While its member is silent, a watch checks at this interval whether that member responds.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 
 /// Where a watch starts, until it has an event ID.
@@ -45,6 +45,8 @@ pub(crate) struct EventSource {
     endpoint: usize,
     /// Consecutive failed attempts to open a stream.
     attempts: FailedAttempts,
+    /// How long the member of an open stream may take to answer a probe.
+    probe_timeout: Duration,
     stream: Option<Incoming>,
     received: BytesMut,
     /// How many bytes of `received` were already searched for the end of a message.
@@ -61,6 +63,7 @@ impl EventSource {
             last_event_id: None,
             endpoint: client.current(),
             attempts: client.attempts(),
+            probe_timeout: PROBE_TIMEOUT_MIN,
             stream: None,
             received: BytesMut::new(),
             scanned: 0,
@@ -96,7 +99,7 @@ impl EventSource {
                 biased;
                 frame = stream.frame() => Ok(frame),
                 () = sleep(IDLE_TIMEOUT) => Err(IDLE_TIMEOUT),
-                time = until_hung(&self.client, self.endpoint, PROBE_TIMEOUT) => Err(time),
+                time = until_hung(&self.client, self.endpoint, &mut self.probe_timeout) => Err(time),
             };
             match frame {
                 Ok(Some(Ok(frame))) => {
@@ -173,12 +176,12 @@ impl EventSource {
         let connect_by = Instant::now() + self.attempts.connect_timeout;
         // The connect timeout grows with each round, so the watch also reaches slow members.
         let limit = self.client.current_timeout().max(self.attempts.connect_timeout).min(IDLE_TIMEOUT);
-        let probe_timeout = PROBE_TIMEOUT.max(self.attempts.connect_timeout);
+        let mut probe_timeout = self.probe_timeout.max(self.attempts.connect_timeout);
         tokio::select! {
             biased;
             opened = self.client.open(self.endpoint, &request, connect_by) => Ok(opened?),
             () = sleep(limit) => Err(self.silence(limit)),
-            time = until_hung(&self.client, self.endpoint, probe_timeout) => Err(self.silence(time)),
+            time = until_hung(&self.client, self.endpoint, &mut probe_timeout) => Err(self.silence(time)),
         }
     }
 
@@ -211,9 +214,12 @@ impl EventSource {
     }
 }
 
-/// Waits until a member leaves a request for `/livez` unanswered for `limit`, and returns `limit`.
+/// Waits until a member leaves a request for `/livez` unanswered for `limit`, and returns that time.
 /// With a single endpoint, it waits forever, because there is no other member to move to.
-async fn until_hung(client: &Client, endpoint: usize, limit: Duration) -> Duration {
+///
+/// A timeout doubles `limit`, and a quick response resets it. With a fixed limit, the watches of an
+/// overloaded or distant cluster would move from member to member forever, and add to its load.
+async fn until_hung(client: &Client, endpoint: usize, limit: &mut Duration) -> Duration {
     if client.endpoints().len() == 1 {
         return pending().await;
     }
@@ -221,8 +227,14 @@ async fn until_hung(client: &Client, endpoint: usize, limit: Duration) -> Durati
         sleep(PROBE_INTERVAL).await;
         // An error shows no hang. For example, the member may have no room for another connection.
         let client = client.clone().timeout(IDLE_TIMEOUT);
-        if timeout(limit, client.send_to(endpoint, ClientRequest::new(Method::GET, "/livez"))).await.is_err() {
-            return limit;
+        let sent = Instant::now();
+        if timeout(*limit, client.send_to(endpoint, ClientRequest::new(Method::GET, "/livez"))).await.is_err() {
+            let waited = *limit;
+            *limit = IDLE_TIMEOUT.min(waited * 2);
+            return waited;
+        }
+        if sent.elapsed() < PROBE_TIMEOUT_MIN {
+            *limit = PROBE_TIMEOUT_MIN;
         }
     }
 }

@@ -277,3 +277,35 @@ async fn watch_reports_a_paused_member_in_time() {
     let error = timeout(Duration::from_secs(10), reported.recv()).await.unwrap().unwrap();
     assert!(error.contains("no response for 300"), "{error}");
 }
+
+/// Both members serve the stream, but are too busy to answer a probe in 2 s.
+#[tokio::test]
+async fn watch_grows_patient_if_all_members_are_slow() {
+    let one = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let other = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let client = Client::new(&format!("{},{}", one.local_addr().unwrap(), other.local_addr().unwrap())).unwrap();
+    tokio::spawn(async move { client.watch(ALL, None).await.unwrap().next().await });
+
+    let patient_probe = async {
+        let mut streams = Vec::new();
+        loop {
+            let (mut connection, _) = tokio::select! {
+                accepted = one.accept() => accepted.unwrap(),
+                accepted = other.accept() => accepted.unwrap(),
+            };
+            let mut request = Vec::new();
+            while !request.ends_with(b"\r\n\r\n") {
+                let Ok(byte) = connection.read_u8().await else { break };
+                request.push(byte);
+            }
+            if request.starts_with(b"GET /v1/watch") {
+                connection.write_all(format!("{OK}x-raft-revision: 1\r\n\r\n").as_bytes()).await.unwrap();
+                streams.push(connection);
+            } else if timeout(Duration::from_secs(3), connection.read_u8()).await.is_err() {
+                // The client has not given up on this probe.
+                return;
+            }
+        }
+    };
+    timeout(Duration::from_secs(60), patient_probe).await.unwrap();
+}
