@@ -43,6 +43,21 @@ fn directory_catches_up_after_restart_and_outage() {
 }
 
 #[test]
+fn watcher_recovers_from_deleted_copies() {
+    let cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster);
+    let watcher = Watcher::start(&cluster, &[]);
+    watcher.wait_logged("no files under \"web/\"; check the prefix");
+    push(&shell, &[("a", "1"), ("b", "1")]);
+    watcher.wait_logged("has 2 files");
+
+    fs::remove_dir_all(shell.dir.join(".config.raftkv")).unwrap();
+    push(&shell, &[("a", "2"), ("b", "1")]);
+    watcher.wait_files(&[("a", "2"), ("b", "1")]);
+    shell.must_fail(WATCH, 3, &["another `raftkv watch`"]);
+}
+
+#[test]
 fn unusable_keys_do_not_stop_the_other_files() {
     let cluster = Cluster::start(1);
     let (shell, node) = (Shell::new(&cluster), &cluster.nodes[0]);

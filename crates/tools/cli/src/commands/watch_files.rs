@@ -152,6 +152,10 @@ impl Updater<'_> {
                 )),
                 Ok(Outcome::Published { files, replaced }) => {
                     warn(format_args!("{directory} has {} of revision {revision}", counted(files, "file")));
+                    if files == 0 {
+                        let prefix = escape_line(&origin.prefix);
+                        warn(format_args!("warning: the cluster has no files under \"{prefix}\"; check the prefix"));
+                    }
                     if let Some(copy) = replaced {
                         self.expiries.send((copy, Instant::now() + self.keep_replaced)).expect("the queue is open");
                     }

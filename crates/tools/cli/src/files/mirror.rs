@@ -73,7 +73,7 @@ pub struct Mirror {
     tree: Option<Tree>,
     /// The skipped keys that have been reported.
     reported: BTreeSet<Vec<u8>>,
-    _lock: FileLock,
+    lock: Lock,
 }
 
 impl Mirror {
@@ -89,8 +89,7 @@ impl Mirror {
             // Refuse before anything is created.
             linked_copy(&link, &copies)?;
         }
-        fs::create_dir_all(&parent).map_err(at(&parent))?;
-        let lock = lock(&parent.join(&copies))?;
+        let lock = Lock::acquire(&parent, &copies)?;
         if is_empty_directory {
             fs::remove_dir(&link).map_err(|error| {
                 io::Error::other(format!("it cannot be replaced with a symbolic link: {error}; use a path inside it"))
@@ -98,7 +97,7 @@ impl Mirror {
         }
 
         let reported = BTreeSet::new();
-        let mut mirror = Mirror { parent, link, copies, mode, manifest: None, tree: None, reported, _lock: lock };
+        let mut mirror = Mirror { parent, link, copies, mode, manifest: None, tree: None, reported, lock };
         if let Some(copy) = mirror.current()? {
             mirror.manifest = Manifest::load(&copy.join(MANIFEST))?;
             let is_own = |path: &PathBuf| mirror.manifest.as_ref().is_some_and(|manifest| manifest.has(path));
@@ -147,6 +146,10 @@ impl Mirror {
 
     fn publish(&mut self, snapshot: &Snapshot, tree: Tree) -> io::Result<Outcome> {
         let copies = self.parent.join(&self.copies);
+        // An operator may have deleted the copies, and even have started another watcher.
+        if !fs::symlink_metadata(&copies).is_ok_and(|found| found.ino() == self.lock.inode) {
+            self.lock = Lock::acquire(&self.parent, &self.copies)?;
+        }
         let replaced = self.current()?;
         let staging = copies.join(STAGING);
         // No reader has seen the remains of a failed attempt.
@@ -172,7 +175,11 @@ impl Mirror {
         let copy = copies.join(name);
         fs::rename(&staging, &copy)?;
         sync(&copies)?;
-        fs::rename(copy.join(LINK), &self.link).map_err(at(&self.link))?;
+        if let Err(error) = fs::rename(copy.join(LINK), &self.link) {
+            // Otherwise, each retry would leave another whole copy on the disk.
+            fs::rename(&copy, &staging)?;
+            return Err(at(&self.link)(error));
+        }
 
         // If the fsync fails, the next attempt must write a fresh copy.
         self.manifest = Some(manifest);
@@ -222,21 +229,32 @@ fn linked_copy(link: &Path, copies: &Path) -> io::Result<Option<PathBuf>> {
     }
 }
 
-/// Locks the directory of the copies, and creates it if necessary.
-fn lock(copies: &Path) -> io::Result<FileLock> {
-    match create_directory(copies, OPEN_MODE) {
-        Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(at(copies)(error)),
-        Ok(()) | Err(_) => {}
+/// The lock on the directory of the copies.
+struct Lock {
+    inode: u64,
+    _held: FileLock,
+}
+
+impl Lock {
+    /// Locks the directory `name` in `parent`, and creates both if necessary.
+    fn acquire(parent: &Path, name: &Path) -> io::Result<Self> {
+        let copies = &parent.join(name);
+        fs::create_dir_all(parent).map_err(at(parent))?;
+        match create_directory(copies, OPEN_MODE) {
+            Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(at(copies)(error)),
+            Ok(()) | Err(_) => {}
+        }
+        // In a shared directory such as /tmp, another user could have prepared it to swap the files.
+        let metadata = fs::symlink_metadata(copies)?;
+        if !metadata.is_dir() || metadata.uid() != geteuid().as_raw() {
+            return Err(io::Error::other(format!("{} is not a directory that this user owns", copies.display())));
+        }
+        let held = FileLock::exclusive(Arc::new(File::open(copies)?)).map_err(|error| match error {
+            TryLockError::WouldBlock => io::Error::other("another `raftkv watch` is using it; stop that one first"),
+            TryLockError::Error(error) => at(copies)(error),
+        })?;
+        Ok(Lock { inode: metadata.ino(), _held: held })
     }
-    // In a shared directory such as /tmp, another user could have prepared it to swap the files.
-    let metadata = fs::symlink_metadata(copies)?;
-    if !metadata.is_dir() || metadata.uid() != geteuid().as_raw() {
-        return Err(io::Error::other(format!("{} is not a directory that this user owns", copies.display())));
-    }
-    FileLock::exclusive(Arc::new(File::open(copies)?)).map_err(|error| match error {
-        TryLockError::WouldBlock => io::Error::other("another `raftkv watch` is using it; stop that one first"),
-        TryLockError::Error(error) => at(copies)(error),
-    })
 }
 
 /// Deletes a replaced copy. Files that another program has added or edited stay, and cause an error.
