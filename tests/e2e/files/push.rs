@@ -80,6 +80,20 @@ fn bad_tree_fails_before_any_write() {
 }
 
 #[test]
+fn commit_cannot_replace_the_tree_with_a_link() {
+    let cluster = Cluster::start(1);
+    let (shell, node) = (Shell::new(&cluster), &cluster.nodes[0]);
+    write_files(&shell.dir, &files(&[("site/.git/config", "token"), ("home/keys/a", "token")]));
+    symlink(".git", shell.dir.join("site/config")).unwrap();
+    symlink("../home", shell.dir.join("site/deploy")).unwrap();
+    let before = revision(node);
+    for tree in ["site/config", "site/config/", "site/deploy/keys"] {
+        shell.must_fail(&format!("import --files {tree} --prefix web/"), 3, &["link in a Git checkout"]);
+    }
+    assert_eq!(revision(node), before);
+}
+
+#[test]
 fn oversized_push_needs_a_flag() {
     let cluster = Cluster::start(1);
     let (shell, node) = (Shell::new(&cluster), &cluster.nodes[0]);
@@ -111,5 +125,10 @@ fn export_skips_unusable_keys_and_exits_1() {
     assert_eq!([mode("new/out"), mode("new/out/a")], [0o700, 0o600]);
 
     shell.must_fail("export web/ --prefix --files new", 3, &["new exists"]);
+    let empty = shell.dir.join("empty");
+    fs::create_dir(&empty).unwrap();
+    let mut export = raftkv(&["export", "web/", "--prefix", "--files", ".", "--endpoints", &node.endpoint()]);
+    let errors = String::from_utf8(export.current_dir(&empty).output().unwrap().stderr).unwrap();
+    assert!(errors.contains("working directory cannot be replaced"), "{errors}");
     shell.must_fail("export web/ --files other", 2, &["--prefix"]);
 }

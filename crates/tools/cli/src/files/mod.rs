@@ -10,9 +10,9 @@ pub mod read;
 pub mod write;
 
 use std::collections::BTreeMap;
-use std::io;
 use std::path::{self, Path, PathBuf};
 use std::sync::Arc;
+use std::{env, io};
 
 use raftkv_client::Range;
 
@@ -39,15 +39,20 @@ impl Value {
 pub fn prefix(ranges: &[Range]) -> Result<&[u8]> {
     match ranges {
         [Range::Prefix(prefix)] if prefix.ends_with(b"/") => Ok(prefix),
-        _ => Err(CommandError::usage(
-            "--files needs --prefix and one prefix that ends in /, because web would also select webhooks/",
+        [Range::Prefix(prefix)] if !prefix.is_empty() => Err(CommandError::usage(
+            "--files needs a prefix that ends in /, because for example web would also select webhooks/",
         )),
+        _ => Err(CommandError::usage("--files needs --prefix, and one prefix that ends in /")),
     }
 }
 
 /// Returns the absolute parent of a directory that is to be created, and the directory's name.
 fn split(directory: &Path) -> io::Result<(PathBuf, PathBuf)> {
     let absolute = path::absolute(directory)?;
+    // The user's shell would stay in the deleted directory, and see no files.
+    if env::current_dir().is_ok_and(|working| working == absolute) {
+        return Err(io::Error::other("the working directory cannot be replaced; use a path inside it"));
+    }
     match (absolute.parent(), absolute.file_name()) {
         (Some(parent), Some(name)) => Ok((parent.to_owned(), name.into())),
         _ => Err(io::Error::other("the path must end in the name of a directory")),

@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
+use std::path::{self, Path, PathBuf};
 
 use raftkv_client::ListEntry;
 use raftkv_config::VALUE_BYTES_MAX;
@@ -19,11 +19,27 @@ const DIRECTORY_LINKS_MAX: usize = 10_000;
 /// Returns a key for each file in `directory`, except for those in `.git`.
 pub fn read(directory: &Path, prefix: &[u8]) -> Result<Contents> {
     let failed = |error| CommandError::File(format!("nothing was written; cannot import {error}"));
-    let root = fs::canonicalize(directory).map_err(at(directory)).map_err(failed)?;
+    let root = resolve_root(directory).map_err(at(directory)).map_err(failed)?;
     let mut walk = Walk { root: &root, prefix, ancestors: Vec::new(), directory_links: 0, entries: Vec::new() };
     walk.add_directory(&root, Path::new("")).map_err(failed)?;
     walk.entries.sort_by(|one, other| one.key.cmp(&other.key));
     Ok(Contents::whole(walk.entries, 0))
+}
+
+/// Returns the tree's path without symbolic links.
+///
+/// A commit can also replace the tree itself with a link, such as `config -> .git`. So the path must
+/// not lead through a link that is in a Git checkout.
+fn resolve_root(directory: &Path) -> io::Result<PathBuf> {
+    // This drops a trailing slash, which would hide a link.
+    let absolute = PathBuf::from_iter(path::absolute(directory)?.components());
+    for link in absolute.ancestors().filter(|ancestor| ancestor.is_symlink()) {
+        if link.ancestors().skip(1).any(|parent| parent.join(".git").exists()) {
+            let why = format!("{} is a symbolic link in a Git checkout; give the path of its target", link.display());
+            return Err(io::Error::other(why));
+        }
+    }
+    fs::canonicalize(absolute)
 }
 
 struct Walk<'a> {
@@ -64,7 +80,8 @@ impl Walk<'_> {
     /// Returns the target of a symbolic link. A link in a commit must not publish other files of the
     /// machine that runs the import, such as the access token in `.git/config`.
     fn follow(&mut self, link: &Path) -> io::Result<PathBuf> {
-        let refuse = |why: &str| io::Error::other(format!("this symbolic link {why}; remove it"));
+        let refuse =
+            |why: &str| io::Error::other(format!("this symbolic link {why}; remove it, or replace it with a copy"));
         let target = fs::canonicalize(link).map_err(|error| refuse(&format!("cannot be resolved: {error}")))?;
         let inside = target.strip_prefix(self.root).map_err(|_| refuse("leaves the tree"))?;
         if inside.iter().any(|part| is_git(part.as_bytes())) {
