@@ -10,6 +10,7 @@ use bytes::Bytes;
 
 use super::snapshot::SnapshotCopy;
 use crate::state::State;
+use crate::state::history::{Change, Version};
 use crate::state::map::value::KeyValue;
 
 /// Where to find a version that was written before the history begins.
@@ -27,10 +28,13 @@ struct OldVersion {
 impl SnapshotCopy {
     /// Visits the revision, the key and the content of each readable version, from the oldest to
     /// the newest. The content of a deletion is `None`.
+    ///
+    /// It first compacts the copy if the versions repeat more bytes than the history may hold.
     pub fn visit_versions(
         &self,
         mut visit: impl FnMut(u64, Bytes, Option<KeyValue>) -> io::Result<()>,
     ) -> io::Result<()> {
+        self.with(State::limit_repeated_bytes)?;
         let mut old_versions = self.with(|state| state.old_versions())?;
         old_versions.sort_unstable();
         for old in old_versions {
@@ -54,6 +58,30 @@ impl State {
     pub fn first_complete_revision(&self) -> u64 {
         let is_complete = self.compacted == 1 || self.history.first() == Some(self.compacted);
         if is_complete { self.compacted } else { self.compacted + 1 }
+    }
+
+    /// Compacts the history until its kept values would fit into its limit as separate copies.
+    ///
+    /// etcd's database repeats the value in each version. 100,000 new TTLs of a value of 200 kB
+    /// take about 11 MB here, and would take 20 GB there.
+    fn limit_repeated_bytes(&mut self) {
+        let repeated_bytes = |change: Change<'_>| match change.after {
+            Version::Kept(value) => value.packed_len() as u64,
+            Version::Absent | Version::Small(_) | Version::Shared(_) => 0,
+        };
+        let bytes_max = self.history_bytes_max.max(self.history_bytes_min());
+        let mut bytes: u64 = self.changes(0, 0).map(repeated_bytes).sum();
+        let mut first = self.compacted;
+        for change in self.changes(0, 0) {
+            if bytes <= bytes_max {
+                break;
+            }
+            bytes -= repeated_bytes(change);
+            first = self.revision.min(change.revision + 1);
+        }
+        if first > self.compacted {
+            self.compact(first, &()).expect("the revision exists, and only earlier ones are compacted");
+        }
     }
 
     /// Locates the readable versions that predate the history: those that are still current, and

@@ -82,7 +82,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use crate::command::{Block, Command, Envelope, JournalChange, KeyRange, LeaseOption, Op};
-    use crate::state::{Defragmentation, State, read_snapshot, write_snapshot};
+    use crate::state::{Defragmentation, SnapshotCopy, State, read_snapshot, write_snapshot};
 
     const KEY: &[u8] = b"session";
     const VALUE_BYTES: usize = 200_000;
@@ -154,6 +154,27 @@ mod tests {
             let past_values = values as u64 - 1;
             assert!(state.history.bytes() > past_values * VALUE_BYTES as u64, "the limit counts replaced values");
         }
+    }
+
+    /// A snapshot in etcd's format has the value once per version.
+    #[test]
+    fn listed_versions_stay_within_the_history_limit() {
+        let mut state = State::bootstrapped(1);
+        set_and_refresh(&mut state, 1);
+        let versions_max = state.history_bytes_max() / VALUE_BYTES as u64;
+        assert!(versions_max < 1000, "the limit holds {versions_max} versions");
+
+        let copy = SnapshotCopy::new(state);
+        let mut revisions = Vec::new();
+        let visited = copy.visit_versions(|revision, _, version| {
+            assert_eq!(version.unwrap().value.len(), VALUE_BYTES);
+            revisions.push(revision);
+            Ok(())
+        });
+        visited.unwrap();
+        let first = copy.with(|state| state.first_complete_revision()).unwrap();
+        assert_eq!(revisions, Vec::from_iter(first..=1002));
+        assert!((versions_max - 1..=versions_max).contains(&(revisions.len() as u64)), "from revision {first}");
     }
 
     #[test]
