@@ -4,6 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
+use raftkv_backup::etcd_snapshot::read_members;
 use serde_json::Value;
 
 use super::flags::{READY, spawn, start, wait_logged};
@@ -157,6 +158,16 @@ fn snapshot_from_the_gateway_restores() {
     machines.restore_with_etcd("restored");
     machines.must_run("rm -r 0; raftkv restore saved.db --data-dir 0");
     assert_eq!(machines.ctl_once("get key"), "key\nvalue\n");
+}
+
+/// A restored member contacts these URLs, to check that its old cluster is gone.
+#[test]
+fn snapshot_lists_peer_urls_with_their_scheme() {
+    let Some(machines) = Machines::new() else { return };
+    let _member = machines.start(0, READY);
+    machines.ctl(0, "snapshot save saved.db");
+    let members = read_members(&machines.path("saved.db")).unwrap();
+    assert_eq!(Vec::from_iter(members.into_iter().flat_map(|member| member.peer_urls)), machines.peers[..1]);
 }
 
 #[test]

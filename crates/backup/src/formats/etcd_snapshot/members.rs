@@ -3,8 +3,8 @@
 use std::io;
 use std::path::Path;
 
-use raftkv_log::status::MemberStatus;
 use raftkv_log::{Member, MemberId, PeerUrl};
+use raftkv_store::ListedMember;
 use serde::{Deserialize, Serialize};
 
 use super::EtcdSnapshot;
@@ -49,12 +49,12 @@ impl EtcdSnapshot {
 }
 
 /// Writes the `members` bucket, sorted by key. The key is the member ID in hexadecimal.
-pub(super) fn write_members(members: &[MemberStatus], out: &mut BoltWriter<'_>) -> io::Result<()> {
-    let mut by_key = Vec::from_iter(members.iter().map(|member| (format!("{:x}", member.id.0), member)));
+pub(super) fn write_members(members: &[ListedMember], out: &mut BoltWriter<'_>) -> io::Result<()> {
+    let mut by_key = Vec::from_iter(members.iter().map(|member| (format!("{:x}", member.status.id.0), member)));
     by_key.sort_by(|(key, _), (other, _)| key.cmp(other));
-    for (key, MemberStatus { id, urls, profile, .. }) in by_key {
-        let peer_urls = urls.iter().map(ToString::to_string).collect();
-        out.put(key, serde_json::to_vec(&EtcdMember { id: id.0, name: profile.name.clone(), peer_urls })?)?;
+    for (key, ListedMember { status, peer_urls, .. }) in by_key {
+        let member = EtcdMember { id: status.id.0, name: status.profile.name.clone(), peer_urls: peer_urls.clone() };
+        out.put(key, serde_json::to_vec(&member)?)?;
     }
     out.end_bucket(MEMBERS)
 }

@@ -10,10 +10,8 @@ use raftkv_base::counted;
 use raftkv_etcd_proto::authpb::permission::Type;
 use raftkv_etcd_proto::authpb::{Permission, Role, User, UserAddOptions};
 use raftkv_etcd_proto::mvccpb::KeyValue;
-use raftkv_log::status::MemberStatus;
-use raftkv_store::Hasher;
-use raftkv_store::StoreTime;
 use raftkv_store::backup::{self as store, Access, Auth, Bounds, PasswordHash, ROOT, SnapshotCopy, State};
+use raftkv_store::{Hasher, ListedMember, StoreTime};
 
 use super::members::write_members;
 use super::{
@@ -68,7 +66,7 @@ pub fn write(state: &State, root_password: Option<&PasswordHash>, mut file: &Fil
 
 /// Streams the database for `etcdctl snapshot save`, without the SHA-256. It converts the state as
 /// [`write()`] does, and fails only if writing to `out` fails, or if the copy is aborted.
-pub fn save(copy: &SnapshotCopy, members: &[MemberStatus], out: &mut dyn Write) -> io::Result<()> {
+pub fn save(copy: &SnapshotCopy, members: &[ListedMember], out: &mut dyn Write) -> io::Result<()> {
     write_database(copy, None, members, out).map(drop)
 }
 
@@ -76,7 +74,7 @@ pub fn save(copy: &SnapshotCopy, members: &[MemberStatus], out: &mut dyn Write) 
 fn write_database(
     copy: &SnapshotCopy,
     root_password: Option<&PasswordHash>,
-    members: &[MemberStatus],
+    members: &[ListedMember],
     out: &mut dyn Write,
 ) -> io::Result<u64> {
     let auth = copy.with(|state| state.auth().clone())?;

@@ -11,10 +11,10 @@ use std::io::{self, Write};
 use bytes::Bytes;
 use raftkv_base::blocking::WriteFn;
 use raftkv_log::WriteSnapshot;
-use raftkv_log::status::MemberStatus;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::task::spawn_blocking;
 
+use super::members::ListedMember;
 use crate::service::{AuditEvent, AuditOutcome, Caller, Consistency, Error, Result, Revisioned, Service, Session};
 use crate::state::{JournalCopy, Requirement, SnapshotCopy};
 
@@ -24,7 +24,7 @@ const PARTS_MAX: usize = 4;
 const PART_BYTES_MAX: usize = 1 << 20;
 
 /// Writes a copy of the store and the member list in the format of another program.
-pub type BackupEncoder = fn(&SnapshotCopy, &[MemberStatus], &mut dyn Write) -> io::Result<()>;
+pub type BackupEncoder = fn(&SnapshotCopy, &[ListedMember], &mut dyn Write) -> io::Result<()>;
 
 /// A backup that is ready to be sent.
 ///
@@ -101,7 +101,7 @@ impl Service {
     }
 
     async fn begin_export(&self, encode: BackupEncoder) -> std::result::Result<Revisioned<Backup>, Error> {
-        let members = self.node_status().await?.members;
+        let members = self.list_members(None).await?;
         let (header, estimated_bytes, copy) = self.log.read_stale(|store| {
             let state = store.loaded()?;
             Ok::<_, Error>((self.header(store), state.snapshot_bytes(), store.copies.add(state.clone())))

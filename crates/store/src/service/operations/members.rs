@@ -12,7 +12,7 @@ use raftkv_log::{
 };
 
 use super::shared_call::SharedCall;
-use crate::service::{AuditEvent, AuditOutcome, Consistency, Failed, Result, Session};
+use crate::service::{AuditEvent, AuditOutcome, Consistency, Error, Failed, Result, Service, Session};
 use crate::state::Requirement;
 
 /// The requests that this member sends to its peers on behalf of clients. Any user can cause them,
@@ -37,6 +37,20 @@ pub struct ListedMember {
     pub lag: Option<Lag>,
 }
 
+impl Service {
+    /// Returns the members that this node knows, by ID.
+    pub(super) async fn list_members(&self, lags: Option<Lags>) -> std::result::Result<Vec<ListedMember>, Error> {
+        let status = self.node_status().await?;
+        let members = status.members.into_iter().map(|member| ListedMember {
+            peer_urls: member.urls.iter().map(|url| self.log.full_url(url)).collect(),
+            leads: status.leader == Some(member.id),
+            lag: lags.as_ref().and_then(|lags| lags.get(&member.id).copied()),
+            status: member,
+        });
+        Ok(members.collect())
+    }
+}
+
 impl<'a> Session<'a> {
     /// Returns all members, by ID.
     pub async fn members(&self, consistency: Consistency) -> Result<Vec<ListedMember>> {
@@ -53,14 +67,7 @@ impl<'a> Session<'a> {
             }
             Consistency::Stale => None,
         };
-        let status = log.status().await?;
-        let members = status.members.into_iter().map(|member| ListedMember {
-            peer_urls: member.urls.iter().map(|url| log.full_url(url)).collect(),
-            leads: status.leader == Some(member.id),
-            lag: lags.as_ref().and_then(|lags| lags.get(&member.id).copied()),
-            status: member,
-        });
-        Ok(self.now(members.collect()))
+        Ok(self.now(self.service.list_members(lags).await?))
     }
 
     /// Returns the role and the log position of each member that responds. It needs no quorum.
