@@ -95,7 +95,7 @@ pub fn members(text: &str) -> Result<Vec<Member>, String> {
             }
             let url = peer_url(url)?;
             if urls.contains(&url) || members.iter().any(|member| member.urls.contains(&url)) {
-                return Err(format!("{url} is listed twice; list each URL once"));
+                return Err(format!("{} is listed twice; list each URL once", url.to_url(url.asks_for_tls())));
             }
             if urls.len() == URLS_MAX {
                 return Err(format!("entry {id} has more than {URLS_MAX} URLs; a member can have up to {URLS_MAX}"));
