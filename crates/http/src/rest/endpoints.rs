@@ -120,7 +120,7 @@ static SHORT: &[Endpoint] = endpoints! { Short:
     [ANY] "{*target}" => Other Anyone reject(unsupported_for_key),
 };
 
-/// The paths that [cannot be keys](target::reserved). `OPTIONS` counts as `GET`, because HAProxy
+/// The paths that [cannot be keys](target::is_reserved). `OPTIONS` counts as `GET`, because HAProxy
 /// checks with it by default.
 static RESERVED: &[Endpoint] = endpoints! { Plain:
     [GET HEAD OPTIONS] "/livez" => Status Probe public(PublicEndpoint::Livez) { ignores_query: true },
@@ -226,11 +226,12 @@ static V1: &[Endpoint] = endpoints! { V1:
 impl Endpoint {
     /// Returns the row for a request. An unknown path or method gets a row that rejects it.
     pub fn find(method: &Method, path: &str) -> &'static Endpoint {
-        // `/v1/` is matched before decoding, so that escapes in a key cannot change the endpoint.
+        // Rows match the undecoded path. So an escape cannot change the endpoint, or get past a proxy
+        // that blocks `/metrics`.
         let (table, path) = if path.starts_with(v1::PREFIX) {
             (V1, path)
-        } else if let Some(name) = target::reserved(path) {
-            (RESERVED, name)
+        } else if target::is_reserved(path) {
+            (RESERVED, path)
         } else if method == Method::OPTIONS && path == "/" {
             // This is HAProxy's default health check.
             (RESERVED, "/readyz")

@@ -12,7 +12,7 @@ use super::{target, v1};
 /// Returns the key, the prefix or the lock that a request names. It is empty if there is none.
 pub fn subject(uri: &Uri) -> Vec<u8> {
     let Some(path) = uri.path().strip_prefix(v1::PREFIX) else {
-        let is_key = target::reserved(uri.path()).is_none();
+        let is_key = !target::is_reserved(uri.path());
         return if is_key { percent_decode_str(uri.path()).skip(1).collect() } else { Vec::new() };
     };
     if let Some(("kv" | "locks", key)) = path.split_once('/') {

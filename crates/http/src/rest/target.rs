@@ -20,9 +20,8 @@ const DECISIVE_BYTES: usize = 9;
 /// The reserved names, for error messages.
 pub const RESERVED: &str = "api/… v1/… v2/… v3/… v3beta/… raft/… ui/… metrics health livez readyz version status";
 
-/// Returns the reserved name or prefix that a path has in any spelling, such as `/metrics` for
-/// `/%6detrics`.
-pub fn reserved(path: &str) -> Option<&'static str> {
+/// Returns whether a path has a reserved name or prefix in any spelling, such as `/%6detrics`.
+pub fn is_reserved(path: &str) -> bool {
     // Decodes only the start, which needs no allocation.
     let mut buffer = [0; DECISIVE_BYTES];
     let mut length = 0;
@@ -31,8 +30,8 @@ pub fn reserved(path: &str) -> Option<&'static str> {
         length += 1;
     }
     let start = &buffer[..length];
-    let name = RESERVED_NAMES.iter().find(|name| start == name.as_bytes());
-    name.or_else(|| RESERVED_PREFIXES.iter().find(|prefix| start.starts_with(prefix.as_bytes()))).copied()
+    RESERVED_NAMES.iter().any(|name| start == name.as_bytes())
+        || RESERVED_PREFIXES.iter().any(|prefix| start.starts_with(prefix.as_bytes()))
 }
 
 /// Decodes a key in a path. The key has 1 to [`KEY_BYTES_MAX`] bytes.
@@ -89,12 +88,11 @@ mod tests {
 
     #[test]
     fn reserved_key_is_rejected_in_any_spelling() {
-        assert_eq!(reserved("/metrics"), Some("/metrics"));
-        assert_eq!(reserved("/%6detrics"), Some("/metrics"));
-        assert_eq!(reserved("/%61pi/v1"), Some("/api/"));
-        assert_eq!(reserved("/raft/stream"), Some("/raft/"));
+        for path in ["/metrics", "/%6detrics", "/%61pi/v1", "/raft/stream"] {
+            assert!(is_reserved(path), "{path}");
+        }
         for key in ["/metricsx", "/metrics/", "/api", "//api/", "/v4/", "/API/", "/x/api/"] {
-            assert_eq!(reserved(key), None, "{key}");
+            assert!(!is_reserved(key), "{key}");
         }
     }
 

@@ -9,7 +9,7 @@ use raftkv_front_end::http::error::ApiError;
 use raftkv_store::{Credentials, KEY_BYTES_MAX, LastPassword, MemberId, PeerUrl, URLS_MAX};
 
 use crate::rest::parameters::Parameters;
-use crate::rest::target::{decode_key, reserved};
+use crate::rest::target::{decode_key, is_reserved};
 use crate::rest::v1::members::{addresses, member_id};
 
 /// Largest error response, in bytes. It must stay short even if it quotes a long request.
@@ -25,7 +25,7 @@ pub fn target(bytes: &[u8]) {
             assert!((1..=KEY_BYTES_MAX).contains(&found.len()));
             let escaped = format!("/{}", percent_encode(&found, NON_ALPHANUMERIC));
             let again = decode_key(&escaped[1..]).expect("an escaped key is a valid key");
-            assert_eq!((&again, reserved(&escaped)), (&found, reserved(uri.path())));
+            assert_eq!((&again, is_reserved(&escaped)), (&found, is_reserved(uri.path())));
             match member_id(&found, || ApiError::bad_request("usage")) {
                 Ok(id) => assert!(id != MemberId(0) && found.iter().all(u8::is_ascii_digit)),
                 Err(rejection) => one_line(&rejection),

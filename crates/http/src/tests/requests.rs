@@ -145,6 +145,8 @@ async fn invalid_request_gets_status_and_reason() {
         ("PUT", "/version", 409, "reserved"),
         ("PUT", "/status", 409, "reserved"),
         ("GET", "/api/v1/kv/k", 404, "reserved"),
+        ("GET", "/%6detrics", 404, "reserved"),
+        ("PUT", "/%6detrics", 409, "reserved"),
         ("DELETE", "/my-key", 400, "/v1/kv/my-key -XDELETE"),
         ("POST", "/my-key", 400, "ID"),
         ("POST", "/5", 400, "http://"),
