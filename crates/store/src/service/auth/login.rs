@@ -177,6 +177,8 @@ impl Session<'_> {
         self.authorize(Requirement::User).await?;
         let is_wrong = self.caller.identity().proof == Proof::Invalid;
         if is_wrong && self.service.log.read_stale(|store| store.auth().users().next().is_some()) {
+            // `prove` has skipped the delay, because other protocols do not reveal the result.
+            sleep(FAILURE_DELAY).await;
             return Err(Error::Apply(Denial::InvalidCredentials.into()));
         }
         Ok(())

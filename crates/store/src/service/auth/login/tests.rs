@@ -259,6 +259,21 @@ async fn only_wrong_password_is_delayed_and_denied() {
     }
 }
 
+/// Otherwise a client could guess quickly the passwords that will protect the store later.
+#[tokio::test(start_paused = true)]
+async fn rejection_is_delayed_while_auth_is_off() {
+    let mut member = Member::start();
+    let (service, guesser) = (member.service.clone(), Caller { login: Some(Login::invalid()), ..caller() });
+    let session = service.session(&guesser);
+    let start = Instant::now();
+    let accepted = member.serve(session.check_login(), Member::commit).await;
+    assert_eq!((accepted, start.elapsed()), (Ok(()), Duration::ZERO));
+
+    member.apply_as_root(Command::Auth(AuthChange::AddUser { user: "app".into(), password: None }.into()));
+    let rejected = member.serve(session.check_login(), Member::commit).await;
+    assert_eq!((rejected, start.elapsed()), (Err(Error::Apply(Denial::InvalidCredentials.into())), FAILURE_DELAY));
+}
+
 #[tokio::test(start_paused = true)]
 async fn token_needs_auth_and_ends_with_logout() {
     let mut member = Member::start();
