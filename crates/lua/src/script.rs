@@ -17,6 +17,9 @@ const SOURCE_BYTES_MAX: usize = 1 << 20;
 const WORDS_MAX: usize = 16_384;
 const BRANCHES_MAX: usize = 4096;
 
+/// Lua makes no tail call in the scope of a to-be-closed variable, even if its value is `nil`.
+const NO_TAIL_CALLS: &[u8] = b"local __no_tail_calls <close> = nil; ";
+
 /// A compiled script. Clones share its memory.
 #[derive(Clone, Debug)]
 pub struct Script {
@@ -77,12 +80,15 @@ fn compile(source: &[u8]) -> Result<Vec<u8>, String> {
 ///   calls `__concat` for strings and numbers. The dummy `true` forces the call, and the handler in
 ///   `library/base.lua` drops it.
 /// - Unknown escapes in strings lose their backslash.
+/// - The main function makes no tail calls. Otherwise `return redis.call(…)` would remove the
+///   script from the stack, and an error could not name its line.
 fn translate(source: &[u8]) -> Result<Vec<u8>, String> {
     if source.len() > SOURCE_BYTES_MAX {
         return Err(format!("UNSUPPORTED the script has {} bytes, and the limit is {SOURCE_BYTES_MAX}", source.len()));
     }
     let mut rest = skip_shebang(source).map_err(syntax_error)?;
-    let mut output = Vec::with_capacity(source.len());
+    let mut output = Vec::with_capacity(NO_TAIL_CALLS.len() + source.len());
+    output.extend(NO_TAIL_CALLS);
     let mut words = 0;
     let mut branches = 0;
     while !rest.is_empty() {

@@ -44,6 +44,10 @@ const CASES: &[(&str, &str)] = &[
         "redis.call('incr', 'list')",
         "-WRONGTYPE Operation against a key holding the wrong kind of value script: SHA, on @user_script:1.",
     ),
+    (
+        "if KEYS[1] then\nreturn redis.call('incr', 'list') end",
+        "-WRONGTYPE Operation against a key holding the wrong kind of value script: SHA, on @user_script:2.",
+    ),
     ("error('boom')", "-ERR user_script:1: boom script: SHA, on @user_script:1."),
     ("error({err = 'MY error'})", "-MY error script: SHA, on @user_script:1."),
     (

@@ -205,7 +205,7 @@ fn script_leaves_no_state_behind() {
 #[test]
 fn hostile_source_does_not_compile() {
     for (source, message) in [
-        ("\x1bLua".to_owned(), "binary chunk"),
+        ("\x1bLua".to_owned(), "unexpected symbol"),
         ("#!python\n".to_owned(), "shebang"),
         (" ".repeat(2 << 20), "the limit is"),
         (format!("return {}1", "a or ".repeat(5000)), "branches"),
