@@ -6,7 +6,7 @@
 // It needs raftkv.js beside it. docs/recipes.md explains the steps. To use this file, replace `work`.
 
 const { setTimeout: sleep } = require('node:timers/promises');
-const { Client, Lease, Unavailable } = require('./raftkv.js');
+const { Client, Lease, RequestError, Unavailable } = require('./raftkv.js');
 
 const LOCK = 'leaders/report';
 // A leader that crashes is replaced after about this time.
@@ -67,4 +67,7 @@ if (process.argv.length !== 3) {
   console.error('usage: leader_election.js NAME, with the members in RAFTKV_ENDPOINTS');
   process.exit(2);
 }
-main(process.argv[2]);
+main(process.argv[2]).catch((error) => {
+  console.error(error instanceof RequestError ? error.message : error);
+  process.exit(1);
+});

@@ -12,7 +12,7 @@ import sys
 import time
 from typing import Any
 
-from raftkv import Client, Lease, Unavailable
+from raftkv import Client, Error, Lease, Unavailable
 
 LOCK = "leaders/report"
 # A leader that crashes is replaced after about this time.
@@ -67,4 +67,7 @@ if __name__ == "__main__":
         sys.exit(2)
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda *_: sys.exit())
-    main(sys.argv[1])
+    try:
+        main(sys.argv[1])
+    except Error as error:
+        sys.exit(str(error))

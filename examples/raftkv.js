@@ -1,7 +1,8 @@
 // A raftkv client in one file, which needs only Node.js 20. docs/recipes.md shows how to use it.
 //
 // It reads the same variables as the `raftkv` command: RAFTKV_ENDPOINTS, RAFTKV_CACERT, and for a
-// login RAFTKV_USER with RAFTKV_PASSWORD, RAFTKV_TOKEN, or RAFTKV_CERT with RAFTKV_KEY.
+// login RAFTKV_USER with RAFTKV_PASSWORD or RAFTKV_PASSWORD_FILE, RAFTKV_TOKEN, or RAFTKV_CERT with
+// RAFTKV_KEY.
 //
 // Keys are strings, and values are Buffers. If a key is not valid UTF-8, its bytes above 127 become
 // lone surrogates, so every key that you read can be written again.
@@ -13,7 +14,7 @@ const https = require('node:https');
 const { text } = require('node:stream/consumers');
 const { setTimeout: sleep } = require('node:timers/promises');
 
-// The cluster remembers a write's response for 60 s, and an attempt can take 30 s to reach the log.
+// The cluster remembers a write's response for 60 s, and needs the other half for its own delays.
 const RETRY_MS = 30_000;
 // A member reports the outcome of a write within 5 s.
 const TIMEOUT_MS = 6_000;
@@ -47,14 +48,17 @@ class Client {
 
   /** @param {Record<string, string | undefined>} settings */
   constructor(settings = process.env) {
+    for (const name of ['CACERT', 'CERT', 'KEY', 'USER', 'PASSWORD', 'PASSWORD_FILE', 'TOKEN']) {
+      const variable = `RAFTKV_${name}`;
+      if (settings[variable] === '') throw new RequestError(`${variable} is empty; give it a value, or remove it`);
+    }
     const { RAFTKV_CACERT: ca, RAFTKV_CERT: cert, RAFTKV_KEY: key = cert } = settings;
-    const { RAFTKV_USER: user, RAFTKV_PASSWORD: password, RAFTKV_TOKEN: token } = settings;
+    const { RAFTKV_USER: user, RAFTKV_TOKEN: token } = settings;
     this.#tls = { ca: ca && readFileSync(ca), cert: cert && readFileSync(cert), key: key && readFileSync(key) };
-    if (user) this.#headers.Authorization = `Basic ${Buffer.from(`${user}:${password}`).toString('base64')}`;
+    if (user) this.#headers.Authorization = `Basic ${Buffer.from(`${user}:${passwordIn(settings)}`).toString('base64')}`;
     else if (token) this.#headers.Authorization = `Bearer ${token}`;
-    const scheme = ca || cert || user || token ? 'https://' : 'http://';
-    const urls = (settings.RAFTKV_ENDPOINTS ?? '127.0.0.1:9121').split(',').map((url) => url.trim());
-    this.#members = urls.map((url) => new URL(url.includes('://') ? url : scheme + url));
+    const endpoints = settings.RAFTKV_ENDPOINTS?.match(/[^\s,]+/g) ?? ['127.0.0.1'];
+    this.#members = endpoints.map((endpoint) => urlOf(endpoint, Boolean(ca || cert), Boolean(user || token)));
   }
 
   /**
@@ -71,7 +75,9 @@ class Client {
    * @param {string} key @param {string | Uint8Array} value @param {Query} options
    */
   async put(key, value, options = {}) {
-    await this.request('PUT', `kv/${key}`, options, value);
+    const query = Object.fromEntries(Object.entries(options).filter(([, each]) => each !== undefined));
+    if (value === undefined) throw new TypeError('the value is undefined');
+    await this.request('PUT', `kv/${key}`, query, value);
   }
 
   /**
@@ -176,9 +182,11 @@ class Client {
    * @param {URL} member @param {https.RequestOptions} options @param {string | Uint8Array} [body]
    */
   async *#send(member, options, body) {
+    // This refuses a body of another type before there is a request, which would stay open.
+    const bytes = body === undefined ? undefined : Buffer.from(body);
     const headers = { ...this.#headers, ...options.headers };
     const request = (member.protocol === 'https:' ? https : http).request(member, { ...this.#tls, ...options, headers });
-    request.on('timeout', () => request.destroy(new Error('timed out'))).end(body);
+    request.on('timeout', () => request.destroy(new Error('timed out'))).end(bytes);
     try {
       /** @type {http.IncomingMessage} */
       const response = await new Promise((resolve, reject) => request.on('response', resolve).on('error', reject));
@@ -289,6 +297,27 @@ class Lease {
 }
 
 /**
+ * Returns the first line of the password file, or else the password variable.
+ * @param {Record<string, string | undefined>} settings
+ */
+function passwordIn({ RAFTKV_PASSWORD_FILE: file, RAFTKV_PASSWORD: password }) {
+  if (file) return new TextDecoder().decode(readFileSync(file)).split(/\r?\n/)[0];
+  if (password === undefined) throw new RequestError('RAFTKV_USER needs RAFTKV_PASSWORD or RAFTKV_PASSWORD_FILE');
+  return password;
+}
+
+/**
+ * Completes an endpoint such as 'kv1'. A login that leaves this machine turns TLS on.
+ * @param {string} endpoint @param {boolean} hasCertificates @param {boolean} hasLogin
+ */
+function urlOf(endpoint, hasCertificates, hasLogin) {
+  if (endpoint.includes('://')) return new URL(endpoint);
+  const address = /:\d+\/?$/.test(endpoint) ? endpoint : `${endpoint}:9121`;
+  const isLocal = ['127.0.0.1:', 'localhost:', '[::1]:'].some((host) => address.startsWith(host));
+  return new URL((hasCertificates || (hasLogin && !isLocal) ? 'https://' : 'http://') + address);
+}
+
+/**
  * Returns the path and the query of a request. Unlike a `URL`, it keeps a key such as `a/../b`.
  * @param {string} path @param {Query} query
  */
@@ -326,7 +355,7 @@ function errorOf({ statusCode: status = 500, headers }, body) {
   const problem = headers['content-type'] === 'application/problem+json' ? JSON.parse(body) : {};
   const Kind = [408, 429, 502, 503, 504].includes(status) ? Unavailable : RequestError;
   const outcome = problem.outcome ?? (status >= 500 ? 'unknown' : 'not_applied');
-  return new Kind(problem.detail ?? body, { status, outcome });
+  return new Kind(problem.detail ?? body.trim(), { status, outcome });
 }
 
 module.exports = { Client, Lease, RequestError, Unavailable, keyOf, valueOf };

@@ -1,7 +1,8 @@
 """A raftkv client in one file, which needs only Python 3.9. docs/recipes.md shows how to use it.
 
 It reads the same variables as the `raftkv` command: RAFTKV_ENDPOINTS, RAFTKV_CACERT, and for a
-login RAFTKV_USER with RAFTKV_PASSWORD, RAFTKV_TOKEN, or RAFTKV_CERT with RAFTKV_KEY.
+login RAFTKV_USER with RAFTKV_PASSWORD or RAFTKV_PASSWORD_FILE, RAFTKV_TOKEN, or RAFTKV_CERT with
+RAFTKV_KEY.
 
 Keys are strings, and values are bytes. As in file names, a byte of a key that is not valid UTF-8
 becomes a lone surrogate, so every key that you read can be written again.
@@ -14,6 +15,7 @@ import json
 import logging
 import math
 import os
+import re
 import ssl
 import threading
 import time
@@ -24,7 +26,7 @@ from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnec
 from typing import Any
 from urllib.parse import quote, urlencode
 
-# The cluster remembers a write's response for 60 s, and an attempt can take 30 s to reach the log.
+# The cluster remembers a write's response for 60 s, and needs the other half for its own delays.
 RETRY_SECONDS = 30
 # A member reports the outcome of a write within 5 s.
 TIMEOUT_SECONDS = 6
@@ -51,20 +53,21 @@ class Client:
     """Sends requests to one member until that fails, and then to the next. Threads may share it."""
 
     def __init__(self, settings: Mapping[str, str] = os.environ):
+        check(settings)
         self.tls = ssl.create_default_context(cafile=settings.get("RAFTKV_CACERT"))
         if "RAFTKV_CERT" in settings:
             self.tls.load_cert_chain(settings["RAFTKV_CERT"], settings.get("RAFTKV_KEY"))
         # A member that is cut off from the others gives up after this time.
         self.headers = {"X-Leader-Timeout": "1s"}
         if "RAFTKV_USER" in settings:
-            login = f"{settings['RAFTKV_USER']}:{settings['RAFTKV_PASSWORD']}"
+            login = f"{settings['RAFTKV_USER']}:{password_in(settings)}"
             self.headers["Authorization"] = "Basic " + base64.b64encode(login.encode()).decode()
         elif "RAFTKV_TOKEN" in settings:
             self.headers["Authorization"] = "Bearer " + settings["RAFTKV_TOKEN"]
-        is_secured = any(f"RAFTKV_{name}" in settings for name in ("CACERT", "CERT", "USER", "TOKEN"))
-        scheme = "https://" if is_secured else "http://"
-        urls = (url.strip().rstrip("/") for url in settings.get("RAFTKV_ENDPOINTS", "127.0.0.1:9121").split(","))
-        self.members = [url if "://" in url else scheme + url for url in urls]
+        has_certificates = "RAFTKV_CACERT" in settings or "RAFTKV_CERT" in settings
+        has_login = "Authorization" in self.headers
+        endpoints = (settings.get("RAFTKV_ENDPOINTS") or "127.0.0.1").replace(",", " ").split()
+        self.members = [url_of(each.rstrip("/"), has_certificates, has_login) for each in endpoints]
         self.current = 0
 
     def get(self, key: str) -> bytes | None:
@@ -74,7 +77,8 @@ class Client:
 
     def put(self, key: str, value: bytes | str, **options: object) -> None:
         """Writes a key. The options are those of the HTTP API, such as ttl="30s"."""
-        self.request("PUT", f"kv/{key}", options, value.encode() if isinstance(value, str) else value)
+        body = value.encode() if isinstance(value, str) else memoryview(value).tobytes()
+        self.request("PUT", "kv/" + key, {name: each for name, each in options.items() if each is not None}, body)
 
     def delete(self, key: str) -> None:
         """Deletes a key, if it exists."""
@@ -250,6 +254,35 @@ class Lease:
                 self.ended.set()
 
 
+def check(settings: Mapping[str, str]) -> None:
+    """Rejects an empty variable, and names a missing file, which the ssl module does not."""
+    files = ("RAFTKV_CACERT", "RAFTKV_CERT", "RAFTKV_KEY", "RAFTKV_PASSWORD_FILE")
+    for name in (*files, "RAFTKV_USER", "RAFTKV_PASSWORD", "RAFTKV_TOKEN"):
+        if settings.get(name) == "":
+            raise Error(f"{name} is empty; give it a value, or remove it")
+        if name in files and name in settings and not os.path.exists(settings[name]):
+            raise Error(f"{name}: {settings[name]} does not exist")
+
+
+def password_in(settings: Mapping[str, str]) -> str:
+    """Returns the first line of the password file, or else the password variable."""
+    if "RAFTKV_PASSWORD_FILE" in settings:
+        with open(settings["RAFTKV_PASSWORD_FILE"], encoding="utf-8-sig") as file:
+            return file.readline().rstrip("\n")
+    if "RAFTKV_PASSWORD" not in settings:
+        raise Error("RAFTKV_USER needs RAFTKV_PASSWORD or RAFTKV_PASSWORD_FILE")
+    return settings["RAFTKV_PASSWORD"]
+
+
+def url_of(endpoint: str, has_certificates: bool, has_login: bool) -> str:
+    """Completes an endpoint such as "kv1". A login that leaves this machine turns TLS on."""
+    if "://" in endpoint:
+        return endpoint
+    address = endpoint if re.search(r":\d+$", endpoint) else f"{endpoint}:9121"
+    is_local = address.startswith(("127.0.0.1:", "localhost:", "[::1]:"))
+    return ("https://" if has_certificates or (has_login and not is_local) else "http://") + address
+
+
 def key_of(entry: Mapping[str, Any]) -> str:
     """Returns the key of an entry in a response."""
     if "key_base64" in entry:
@@ -266,7 +299,7 @@ def value_of(entry: Mapping[str, Any]) -> bytes:
 
 def error_of(response: HTTPResponse) -> Error:
     """Returns the error in a response, which may come from a proxy instead of a member."""
-    status, text = response.status, response.read().decode(errors="replace")
+    status, text = response.status, response.read().decode(errors="replace").strip()
     problem = json.loads(text) if response.headers.get_content_type() == "application/problem+json" else {}
     kind = Unavailable if status in (408, 429, 502, 503, 504) else Error
     outcome = problem.get("outcome", "unknown" if status >= 500 else "not_applied")

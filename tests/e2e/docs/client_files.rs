@@ -168,6 +168,28 @@ await new Client().txn(txn, { timeoutMs: 1000, retryMs: 0 }).catch((error) => co
 }
 
 #[test]
+fn clients_read_a_password_file_and_endpoints_without_a_scheme() {
+    const IN_PYTHON: &str = "
+import raftkv
+raftkv.Client().put('app/python', 'yes', ttl=None)";
+    const IN_NODE: &str = "
+import assert from 'node:assert/strict';
+import { Client } from './raftkv.js';
+for (const value of [undefined, 5]) await assert.rejects(new Client().put('app/node', value), TypeError);
+await new Client().put('app/node', 'yes', { ttl: undefined });";
+    if !require_program("python3") || !require_program("node") {
+        return;
+    }
+    let (cluster, operator) = secured_cluster(1);
+    for mut command in [program(&cluster, &PYTHON, IN_PYTHON), program(&cluster, &NODE, IN_NODE)] {
+        command.env("RAFTKV_ENDPOINTS", cluster.nodes[0].endpoint().replace("https://", "") + ",");
+        command.env("RAFTKV_USER", "app").env("RAFTKV_PASSWORD_FILE", operator.dir.join("password"));
+        stdout_of(command.env("RAFTKV_CACERT", operator.dir.join("ca.crt")));
+    }
+    assert_eq!(operator.must_run("list app/").trim(), "app/node\tyes\napp/python\tyes");
+}
+
+#[test]
 fn recipes_do_what_their_page_says() {
     if !require_program("python3") || !require_program("node") {
         return;
