@@ -107,7 +107,7 @@ pub enum Reason {
     Unknown,
     #[error("it has a lease or a TTL")]
     Leased,
-    #[error("its earlier lease or TTL has ended")]
+    #[error("its earlier lease has ended, or it had a TTL, which the history does not keep")]
     LeaseEnded,
     #[error("the key or the value exceeds the size limit")]
     TooLarge,
