@@ -21,7 +21,8 @@ fn push_is_one_revision_that_undo_takes_back() {
     write_files(&shell.dir.join("site"), &files(&[(".git/config", "token"), ("0/.git", "gitdir: ../.git/modules/0")]));
 
     let before = revision(node);
-    shell.must_run(PUSH);
+    let (code, _, errors) = shell.run(PUSH);
+    assert!(code == Some(0) && errors.contains(&format!("`raftkv undo {} --prefix web/`", before + 1)), "{errors}");
     shell.must_run(PUSH);
     assert_eq!(revision(node), before + 1);
 

@@ -198,7 +198,7 @@ fn watcher_never_touches_the_files_of_others() {
     let edits = files(&[("b", "edited"), ("mine", "1")]);
     write_files(&config, &edits);
     put(node, "web/a", "2");
-    watcher.wait_logged("another program has written");
+    watcher.wait_logged("another program has written b, mine;");
     watcher.wait_files(&[("a", "2"), ("b", "1")]);
     assert_eq!(read_files(&edited_copy).unwrap(), edits);
 

@@ -262,16 +262,20 @@ pub fn delete_copy(copy: &Path) -> io::Result<()> {
     let Some(manifest) = Manifest::load(&copy.join(MANIFEST))? else { return Ok(()) };
     let root = copy.join(FILES);
     let listing = Listing::of(&root)?;
-    let mut kept = None;
+    let mut kept = Vec::new();
     for path in &listing.files {
         if manifest.is_intact(&root, path) {
             fs::remove_file(root.join(path))?;
         } else {
-            kept = Some(path);
+            kept.push(path.display().to_string());
         }
     }
-    if let Some(path) = kept {
-        return Err(io::Error::other(format!("another program has written {}", path.display())));
+    if !kept.is_empty() {
+        kept.sort();
+        let paths = kept.join(", ");
+        return Err(io::Error::other(format!(
+            "another program has written {paths}; the current copy lacks these edits"
+        )));
     }
     for directory in listing.directories.iter().rev() {
         fs::remove_dir(root.join(directory))?;

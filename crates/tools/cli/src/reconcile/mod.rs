@@ -15,7 +15,7 @@ pub mod undo;
 mod value_diff;
 
 use clap::Args;
-use raftkv_base::counted;
+use raftkv_base::{counted, quote};
 use raftkv_client::{Client, Error, Op, OpPut, Range};
 use raftkv_store::undo::{Counts, Difference, Leased, VALUE_PIECES_MAX};
 
@@ -312,8 +312,10 @@ impl<'a> Reconcile<'a> {
         drop(writer);
 
         let is_written = counts.total() > 0;
-        if is_guarded && is_written {
-            warn(format_args!("wrote revision {revision}; to take it back, run `raftkv undo {revision}`"));
+        if let (true, [Range::Prefix(prefix)]) = (is_guarded && is_written, self.ranges) {
+            // Without the prefix, `undo` needs the permission to read all keys.
+            let undo = format!("raftkv undo {revision} --prefix {}", quote(&*String::from_utf8_lossy(prefix)));
+            warn(format_args!("wrote revision {revision}; to take it back, run `{undo}`"));
         }
 
         // A later write of another client does not make a fully guarded change fail.
