@@ -233,7 +233,10 @@ impl ApiError {
     fn write(failed: Failed) -> Self {
         let (outcome, advice) = match failed.error {
             store::Error::NotApplied(rejection) => (StatedOutcome::NotApplied, write_hint(rejection)),
-            store::Error::Unknown => (StatedOutcome::Unknown, "; a retry is safe only with the same Idempotency-Key"),
+            store::Error::Unknown => (
+                StatedOutcome::Unknown,
+                "; a retry is safe only if both requests have the same Idempotency-Key; otherwise read the data first",
+            ),
             _ => (StatedOutcome::NotApplied, ""),
         };
         ApiError::of(failed).stating(outcome).advise(advice)

@@ -39,6 +39,10 @@ impl<'a> Parameters<'a> {
             return Ok(parameters);
         };
         let advice = match accepted {
+            // Users of etcd and Consul write `/v1/kv/app/?prefix=true` or `?recurse`.
+            _ if matches!(&name[..], b"prefix" | b"recurse" | b"recursive") => {
+                "; for all keys with a prefix, use /v1/kv?prefix=PREFIX".to_owned()
+            }
             [] => "; this request takes no parameters; write a question mark in a key as %3F".to_owned(),
             _ => format!("; this request accepts {}", accepted.join(", ")),
         };

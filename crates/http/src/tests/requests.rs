@@ -131,6 +131,8 @@ async fn invalid_request_gets_status_and_reason() {
         ("GET", "/k?consistency=Stale", 400, "'Stale'"),
         ("GET", "/k?consistancy=stale", 400, "'consistancy'"),
         ("HEAD", "/k?x", 400, ""),
+        ("GET", "/app/?recurse", 400, "/v1/kv?prefix=PREFIX"),
+        ("PUT", "/app/?prefix=true", 400, "/v1/kv?prefix=PREFIX"),
         ("PUT", "/k?consistency=stale", 400, "'consistency'"),
         ("PUT", "/api/x", 409, "reserved"),
         ("PUT", "/%61pi/x", 409, "reserved"),
