@@ -15,7 +15,8 @@ pub mod undo;
 mod value_diff;
 
 use clap::Args;
-use raftkv_base::{counted, quote};
+use raftkv_base::counted;
+use raftkv_base::message::quote;
 use raftkv_client::{Client, Error, Op, OpPut, Range};
 use raftkv_store::undo::{Counts, Difference, Leased, VALUE_PIECES_MAX};
 
