@@ -20,7 +20,8 @@ pub const PROBLEM: &str = "application/problem+json";
 /// The header with [`ApiError::code`], for responses whose body is plain text.
 pub static X_ERROR_CODE: HeaderName = HeaderName::from_static("x-error-code");
 
-/// Why a request was not served.
+/// Why a request was not served. Its large fields are boxed, because every handler's result has room
+/// for it.
 #[derive(Debug, Default)]
 pub struct ApiError {
     pub status: StatusCode,
@@ -33,13 +34,13 @@ pub struct ApiError {
     /// Overrides the error code that the status implies.
     code: Option<&'static str>,
     /// The value of the `Allow` header.
-    pub allow: Option<HeaderValue>,
+    pub allow: Option<Box<HeaderValue>>,
     /// Whether the client should try again in a second.
     pub retries: bool,
     /// The key's current revision.
     pub revision: Option<u64>,
     /// The log index, term and revision at which the service rejected the request, if it did.
-    pub header: Option<Header>,
+    pub header: Option<Box<Header>>,
     /// Whether the response closes the connection.
     pub closes: bool,
     /// The error of the service that this one reports.
@@ -95,7 +96,7 @@ impl ApiError {
     /// Adds the log index, term and revision at which the request was rejected. `Header` is not an
     /// HTTP header.
     pub fn header(self, header: Header) -> Self {
-        ApiError { header: Some(header), ..self }
+        ApiError { header: Some(Box::new(header)), ..self }
     }
 
     /// If the store has denied the request, adds the user and the missing permission to the
@@ -111,9 +112,11 @@ impl ApiError {
     /// Words an error of the service for a read if `is_read` is set. `?` words it for a write.
     pub fn for_method(self, is_read: bool) -> Self {
         match self.cause {
-            Some(cause) if is_read && cause.follows_method => {
-                ApiError::read(Failed { error: cause.error, header: self.header, lack: cause.lack })
-            }
+            Some(cause) if is_read && cause.follows_method => ApiError::read(Failed {
+                error: cause.error,
+                header: self.header.map(|header| *header),
+                lack: cause.lack,
+            }),
             _ => self,
         }
     }
@@ -195,7 +198,7 @@ impl ApiError {
     pub fn method(allow: &str) -> Self {
         let reason = format!("this path supports only {allow}");
         let allow = HeaderValue::from_str(allow).expect("the names of methods are a header value");
-        ApiError { allow: Some(allow), ..ApiError::new(StatusCode::METHOD_NOT_ALLOWED, reason) }
+        ApiError { allow: Some(Box::new(allow)), ..ApiError::new(StatusCode::METHOD_NOT_ALLOWED, reason) }
     }
 
     pub fn connection_rejected(why: raftkv_net::ConnectionRejection) -> Self {
@@ -277,7 +280,7 @@ impl ApiError {
                 ApiError::new(StatusCode::GATEWAY_TIMEOUT, reason).stating(StatedOutcome::Unknown)
             }
         };
-        ApiError { header: failed.header, ..error }
+        ApiError { header: failed.header.map(Box::new), ..error }
     }
 
     fn of(Failed { error, header, lack }: Failed) -> Self {
@@ -286,7 +289,7 @@ impl ApiError {
             outcome: error.stated_outcome(),
             code: (error == store::Error::AnotherCluster).then_some("another_cluster"),
             retries: matches!(status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS),
-            header,
+            header: header.map(Box::new),
             cause: Some(Box::new(Cause { error, lack, follows_method: false })),
             ..ApiError::new(status, error.reason())
         }

@@ -174,7 +174,7 @@ impl ResponseBuilder {
 
     fn reject(self, rejection: &ApiError, kind: HeaderValue, content: String) -> HttpResponse {
         let mut builder = self.with(X_ERROR_CODE.clone(), HeaderValue::from_static(rejection.code()));
-        if let Some(allow) = &rejection.allow {
+        if let Some(allow) = rejection.allow.as_deref() {
             builder = builder.with(header::ALLOW, allow.clone());
         }
         if rejection.status == StatusCode::UNAUTHORIZED {

@@ -162,7 +162,7 @@ fn reject(
     builder: ResponseBuilder,
 ) -> HttpResponse {
     if endpoint.format != Format::Plain {
-        error.header.get_or_insert_with(|| api.service.position());
+        error.header.get_or_insert_with(|| Box::new(api.service.position()));
     }
     // A browser's `EventSource` would never reconnect after a 503.
     let is_event_source = endpoint.operation == Operation::Watch

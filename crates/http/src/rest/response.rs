@@ -122,7 +122,7 @@ impl Format {
         headers: &Headers,
         mut builder: ResponseBuilder,
     ) -> HttpResponse {
-        if let Some(header) = error.header {
+        if let Some(&header) = error.header.as_deref() {
             builder = self.with_position(api, header, builder);
         }
         match self {

@@ -151,7 +151,10 @@ mod tests {
     /// Uses the standard library's view of a path, and not the code under test.
     fn is_plain(name: &[u8]) -> bool {
         let parts = Vec::from_iter(Path::new(OsStr::from_bytes(name)).components());
-        let is_file_name = |part: &Component<'_>| matches!(part, Component::Normal(part) if part.len() <= 255 && part.to_ascii_lowercase() != ".git");
+        let is_file_name = |part: &Component<'_>| match part {
+            Component::Normal(part) => part.len() <= 255 && !part.eq_ignore_ascii_case(".git"),
+            _ => false,
+        };
         let normalized = std::path::PathBuf::from_iter(&parts);
         !parts.is_empty()
             && parts.iter().all(is_file_name)
