@@ -3,6 +3,10 @@
 //! For example, scripts A and B increment `x`, and script C increments `y`. B sees the write of A.
 //! The batch commits as one envelope, in which A has a condition on `x`, and C has one on `y`. If
 //! another member has written `y` meanwhile, A and B are applied, and C runs again.
+//!
+//! Scripts change the copy in place, which is fast but cannot be undone. If a script writes and then
+//! fails, and another script follows, the batch starts over with a savepoint before each script.
+//! So a script runs at most twice in a batch, and failures need no commits of their own.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -30,17 +34,36 @@ pub(super) struct Submission {
     pub scripts: Range<usize>,
 }
 
+/// Whether a batch keeps the state from before each script, to undo that script's writes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Savepoints {
+    Off,
+    On,
+}
+
 /// Runs the scripts of several connections on a copy of the state. This blocks the thread.
 ///
 /// Returns one list of effects per submission, until the batch is full. A list ends early at a
-/// script that needs higher limits, or when the batch is full. A script whose writes are discarded
-/// also ends the batch, because the state still has those writes.
+/// script that needs higher limits, or when the batch is full.
 pub(super) fn run(
+    service: &Service,
+    state: State,
+    submissions: &[Submission],
+    limits: RunLimits,
+) -> Vec<Vec<ScriptEffects>> {
+    try_run(service, state.clone(), submissions, limits, Savepoints::Off)
+        .or_else(|| try_run(service, state, submissions, limits, Savepoints::On))
+        .expect("savepoints undo all discarded writes")
+}
+
+/// Returns `None` if the next script would see writes that were discarded but not undone.
+fn try_run(
     service: &Service,
     mut state: State,
     submissions: &[Submission],
     limits: RunLimits,
-) -> Vec<Vec<ScriptEffects>> {
+    savepoints: Savepoints,
+) -> Option<Vec<Vec<ScriptEffects>>> {
     // A key in `state` with a revision above this one was written by this batch, and is not
     // committed yet.
     let base_revision = state.revision();
@@ -51,15 +74,28 @@ pub(super) fn run(
 
     let mut batch = Vec::new();
     let mut has_ended = false;
+    let mut is_dirty = false;
     for Submission { caller, body, scripts } in submissions {
         let mut effects = Vec::new();
         for nth in scripts.clone() {
+            if is_dirty {
+                return None;
+            }
+            let savepoint = (savepoints == Savepoints::On).then(|| state.clone());
             let mut context = TxnContext::new(service.session(caller), &mut state, base_revision, limits);
             body(&mut context, nth);
             let RunEnd { effects: done, has_discarded_writes } = context.finish();
+            if has_discarded_writes {
+                match savepoint {
+                    Some(before) => state = before,
+                    None => is_dirty = true,
+                }
+            }
             bytes += done.as_ref().map_or(0, ScriptEffects::size_bytes);
+            // Starting over would run a script up to its limits a second time.
+            let ends_dirty = is_dirty && done.is_none();
             // The history of the copy holds the values that the batch has replaced.
-            has_ended = has_discarded_writes || is_full(bytes + state.history_memory_bytes() as usize);
+            has_ended = ends_dirty || is_full(bytes + state.history_memory_bytes() as usize);
             let Some(done) = done else { break };
             effects.push(done);
             if has_ended {
@@ -71,5 +107,5 @@ pub(super) fn run(
             break;
         }
     }
-    batch
+    Some(batch)
 }

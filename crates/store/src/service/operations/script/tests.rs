@@ -47,6 +47,26 @@ async fn conflict_repeats_only_the_rest_of_a_batch() {
     assert_eq!((requests, service.claims.exist()), (2, false));
 }
 
+/// Every second script of a pipeline writes and then fails.
+#[tokio::test(start_paused = true)]
+async fn failed_scripts_share_one_log_entry() {
+    raftkv_base::blocking::in_place();
+    let (mut member, mut entries) = (Member::start(), 0);
+    let service = member.service.clone();
+    let scripts = run_as(&service, "", 7, |context, nth| {
+        if nth % 2 == 1 {
+            context.abort();
+        }
+        increment(context, b'a')
+    });
+    let results = member.serve(scripts, |member, request: Request<_>| {
+        entries += 1;
+        member.commit(request);
+    });
+    assert_eq!(results.await, [1, 2, 2, 3, 3, 4, 4].map(|number| Ok(vec![OpResult::Added { number }])));
+    assert_eq!(entries, 1);
+}
+
 /// Of a minute without entries, 6 s have counted. So the store's clock is behind the cluster's.
 #[tokio::test(start_paused = true)]
 async fn ttl_of_script_after_a_gap_is_whole() {
