@@ -129,7 +129,7 @@ impl Client {
     ///
     /// Panics unless `endpoint` is an index into [`Client::endpoints`].
     pub async fn status_at(&self, endpoint: usize) -> Result<Status, Error> {
-        self.send_to(endpoint, ClientRequest::new(Method::GET, "/status")).await?.json()
+        self.send_to(endpoint, probe("/status")).await?.json()
     }
 
     /// Returns the health of the cluster as one member sees it, as `GET /v1/verdict` does.
@@ -174,7 +174,7 @@ impl Client {
     ///
     /// Only the [common errors](Error#common-errors).
     pub async fn status(&self) -> Result<Status, Error> {
-        self.fetch(ClientRequest::new(Method::GET, "/status")).await
+        self.fetch(probe("/status")).await
     }
 
     /// Returns the cluster ID, as 16 hexadecimal digits.
@@ -197,8 +197,11 @@ impl Client {
     ///
     /// Panics unless `endpoint` is an index into [`Client::endpoints`].
     pub async fn ready(&self, endpoint: usize) -> Result<(), Error> {
-        let request =
-            ClientRequest::new(Method::GET, "/readyz").header(hyper::header::ACCEPT, "application/problem+json");
-        self.send_to(endpoint, request).await.map(drop)
+        self.send_to(endpoint, probe("/readyz")).await.map(drop)
     }
+}
+
+/// Returns a request for a path outside `/v1` that asks for its errors as JSON, with their fields.
+fn probe(path: &str) -> ClientRequest {
+    ClientRequest::new(Method::GET, path).header(hyper::header::ACCEPT, "application/json, application/problem+json")
 }
