@@ -21,7 +21,9 @@ async function search(page, query) {
 }
 
 story(async ({ page, open, check }) => {
-  const navigate = (name) => page.locator('#mdbook-sidebar').getByRole('link', { name, exact: true }).first().click();
+  // The sidebar also lists the headings of the open page.
+  const pages = page.locator('#mdbook-sidebar a:not([href*="#"])');
+  const navigate = (name) => page.getByRole('link', { name, exact: true }).and(pages).first().click();
 
   await open('index.html');
   await check('home');
