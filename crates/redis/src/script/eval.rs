@@ -8,7 +8,7 @@
 //! Its arguments and its reply are copied through the safe API of mlua. The command becomes a
 //! general transaction, with its own checks and allocations, and each key that it reads becomes a
 //! condition. A script that writes also runs its writes twice: on the copy, and from the log.
-//! `scripts/bench redis-cost` measures this.
+//! `scripts/bench operations --row script` measures this.
 
 use bytes::Bytes;
 use raftkv_lua::{Reply, Script, ScriptError, ScriptLimits, sha1_hex};
