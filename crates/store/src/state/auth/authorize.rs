@@ -4,8 +4,10 @@
 //! roles together must cover the whole range, including the keys that do not exist.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use super::role::Role;
+use super::merged::SEARCHED_ROLES_MAX;
+use super::role::Ranges;
 use super::{Auth, User};
 use crate::command::{Block, Bounds, Command, Identity, KeyRange, Op, Proof, ROOT};
 use crate::state::leases::Leases;
@@ -42,8 +44,8 @@ pub enum Requirement<'a> {
     Command(&'a Command<'a>),
 }
 
-/// [`Role::readable`] or [`Role::writable`].
-type Right = for<'r> fn(&'r Role, &[u8]) -> Option<&'r Bounds>;
+/// [`Ranges::readable`] or [`Ranges::writable`].
+type Right = for<'r> fn(&'r Ranges, &[u8]) -> Option<&'r Bounds>;
 
 impl Auth {
     /// Checks that a client may do something. The rights on a lease follow from its keys.
@@ -67,15 +69,19 @@ impl Auth {
             return Ok(());
         }
 
-        let rights = Rights { auth: self, leases, name: identity.user, user };
-        rights.permit(requirement).map_err(|_| Denial::Forbidden)
+        Rights::new(self, leases, identity.user, user).permit(requirement).map_err(|_| Denial::Forbidden)
     }
 
     /// Describes the first thing that a user lacks for a request that [`Auth::authorize`] has
     /// forbidden, such as `may not read the key "a"`.
     pub(crate) fn describe_lack(&self, leases: &Leases, name: &str, requirement: Requirement<'_>) -> Option<String> {
-        let rights = Rights { auth: self, leases, name, user: self.user(name)? };
+        let rights = Rights::new(self, leases, name, self.user(name)?);
         rights.permit(requirement).err().map(|lack| lack.to_string())
+    }
+
+    /// Returns the ranges of each of a user's roles.
+    fn ranges_of<'s>(&'s self, user: &'s User) -> impl Iterator<Item = &'s Ranges> {
+        user.roles.iter().filter_map(|name| Some(&self.role(name)?.ranges))
     }
 }
 
@@ -110,9 +116,17 @@ struct Rights<'s> {
     leases: &'s Leases,
     name: &'s str,
     user: &'s User,
+    /// What the user's roles permit together, if they are many.
+    merged: Option<Arc<Ranges>>,
 }
 
-impl Rights<'_> {
+impl<'s> Rights<'s> {
+    fn new(auth: &'s Auth, leases: &'s Leases, name: &'s str, user: &'s User) -> Self {
+        let has_many_roles = user.roles.len() > SEARCHED_ROLES_MAX;
+        let merged = if has_many_roles { auth.merged.of(name, auth.ranges_of(user)) } else { None };
+        Rights { auth, leases, name, user, merged }
+    }
+
     fn permit<'r>(&self, requirement: Requirement<'r>) -> Result<(), Lack<'r>> {
         match requirement {
             Requirement::User => Ok(()),
@@ -122,24 +136,24 @@ impl Rights<'_> {
             Requirement::OwnRole(name) => require(self.user.roles.contains(name), Lack::Root),
             Requirement::Read(keys) => self.permit_read(keys),
             Requirement::Write(keys) => self.permit_write(keys),
-            Requirement::ReadLease(lease) => require(self.cover_lease(Role::readable, lease), Lack::Lease("read")),
+            Requirement::ReadLease(lease) => require(self.cover_lease(Ranges::readable, lease), Lack::Lease("read")),
             Requirement::Txn(blocks) => self.permit_txn(blocks),
             Requirement::Command(command) => self.permit_command(command),
         }
     }
 
     fn permit_read<'r>(&self, keys: &KeyRange<'r>) -> Result<(), Lack<'r>> {
-        if self.cover(Role::readable, keys) { Ok(()) } else { Err(Lack::Keys("read", keys.clone())) }
+        if self.cover(Ranges::readable, keys) { Ok(()) } else { Err(Lack::Keys("read", keys.clone())) }
     }
 
     fn permit_write<'r>(&self, keys: &KeyRange<'r>) -> Result<(), Lack<'r>> {
-        if self.cover(Role::writable, keys) { Ok(()) } else { Err(Lack::Keys("write", keys.clone())) }
+        if self.cover(Ranges::writable, keys) { Ok(()) } else { Err(Lack::Keys("write", keys.clone())) }
     }
 
     fn permit_command<'r>(&self, command: &'r Command<'r>) -> Result<(), Lack<'r>> {
         match command {
             Command::Put { key, .. } => {
-                require(self.find(Role::writable, key).is_some(), Lack::Keys("write", KeyRange::One(key[..].into())))
+                require(self.find(Ranges::writable, key).is_some(), Lack::Keys("write", KeyRange::One(key[..].into())))
             }
             Command::Txn(_) | Command::Script(_) => self.permit_txn(command.blocks()),
             Command::IssueToken(_) | Command::RevokeToken(_) => Ok(()),
@@ -159,7 +173,10 @@ impl Rights<'_> {
     }
 
     fn may_write_some_key(&self) -> bool {
-        self.user.roles.iter().filter_map(|name| self.auth.role(name)).any(|role| role.writes_any_key())
+        match &self.merged {
+            Some(merged) => merged.writes_any_key(),
+            None => self.auth.ranges_of(self.user).any(Ranges::writes_any_key),
+        }
     }
 
     /// Nested transactions are further blocks, so this covers every depth.
@@ -195,7 +212,7 @@ impl Rights<'_> {
     fn permit_leases(&self, leases: impl Iterator<Item = u64>) -> Result<(), Lack<'static>> {
         let is_foreign = |lease| self.leases.owner(lease).is_some_and(|owner| owner != self.name);
         for lease in BTreeSet::from_iter(leases) {
-            require(self.cover_lease(Role::writable, lease), Lack::Lease("write"))?;
+            require(self.cover_lease(Ranges::writable, lease), Lack::Lease("write"))?;
             require(!is_foreign(lease) || self.may_write_some_key(), Lack::AnyWrite)?;
         }
         Ok(())
@@ -228,7 +245,10 @@ impl Rights<'_> {
 
     /// Returns a range of any of the user's roles that contains `key`.
     fn find(&self, right: Right, key: &[u8]) -> Option<&Bounds> {
-        self.user.roles.iter().find_map(|name| right(self.auth.role(name)?, key))
+        match &self.merged {
+            Some(merged) => right(merged, key),
+            None => self.auth.ranges_of(self.user).find_map(|ranges| right(ranges, key)),
+        }
     }
 }
 

@@ -2,6 +2,7 @@
 //! [`authorize`] checks requests against them.
 
 pub(super) mod authorize;
+mod merged;
 pub(super) mod role;
 pub(super) mod tokens;
 
@@ -10,6 +11,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use self::merged::MergedRoles;
 use self::role::{Permissions, Role};
 use self::tokens::Tokens;
 use super::map::tree::Tree;
@@ -36,6 +38,7 @@ pub struct Auth {
     pub(super) users: Tree<Arc<User>>,
     pub(super) roles: Tree<Arc<Role>>,
     pub(super) tokens: Tokens,
+    pub(super) merged: MergedRoles,
 }
 
 impl Auth {
@@ -82,6 +85,7 @@ impl Auth {
 
     /// Applies a change. A rejected one changes nothing.
     pub(super) fn change(&mut self, change: AuthChange) -> Result<(), AuthError> {
+        self.merged = MergedRoles::default();
         let version = self.version + 1;
         match change {
             AuthChange::Bootstrap => {

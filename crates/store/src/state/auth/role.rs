@@ -11,10 +11,7 @@ pub type Permissions = BTreeMap<Bounds, Access>;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Role {
     permissions: Permissions,
-    /// The readable keys and the writable keys, each as sorted ranges that neither overlap nor
-    /// touch.
-    readable: Vec<Bounds>,
-    writable: Vec<Bounds>,
+    pub(super) ranges: Ranges,
 }
 
 impl Role {
@@ -24,27 +21,54 @@ impl Role {
             let granted = permissions.iter().filter(|(_, access)| [wanted, Access::ReadWrite].contains(access));
             union(granted.map(|(keys, _)| keys))
         };
-        Role { readable: union_of(Access::Read), writable: union_of(Access::Write), permissions }
+        let ranges = Ranges { readable: union_of(Access::Read), writable: union_of(Access::Write) };
+        Role { permissions, ranges }
     }
 
     /// Returns the permissions as they were granted.
     pub fn permissions(&self) -> &Permissions {
         &self.permissions
     }
+}
+
+/// The readable keys and the writable keys, each as sorted ranges that neither overlap nor touch.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Ranges {
+    readable: Vec<Bounds>,
+    writable: Vec<Bounds>,
+}
+
+impl Ranges {
+    /// Returns what these roles permit together.
+    pub fn merge(roles: &[&Ranges]) -> Self {
+        let union_of = |ranges: fn(&Ranges) -> &[Bounds]| {
+            let mut all = Vec::from_iter(roles.iter().flat_map(|role| ranges(role)));
+            all.sort_unstable();
+            union(all.into_iter())
+        };
+        Ranges { readable: union_of(|role| &role.readable), writable: union_of(|role| &role.writable) }
+    }
 
     /// Returns the largest readable range that contains `key`.
-    pub(crate) fn readable(&self, key: &[u8]) -> Option<&Bounds> {
+    pub fn readable(&self, key: &[u8]) -> Option<&Bounds> {
         containing(&self.readable, key)
     }
 
     /// Returns whether any key is writable.
-    pub(crate) fn writes_any_key(&self) -> bool {
+    pub fn writes_any_key(&self) -> bool {
         !self.writable.is_empty()
     }
 
     /// Returns the largest writable range that contains `key`.
-    pub(crate) fn writable(&self, key: &[u8]) -> Option<&Bounds> {
+    pub fn writable(&self, key: &[u8]) -> Option<&Bounds> {
         containing(&self.writable, key)
+    }
+
+    /// Returns the approximate memory usage.
+    pub fn size_bytes(&self) -> usize {
+        let size_bytes =
+            |range: &Bounds| size_of::<Bounds>() + range.start.len() + range.end.as_ref().map_or(0, Vec::len);
+        self.readable.iter().chain(&self.writable).map(size_bytes).sum()
     }
 }
 

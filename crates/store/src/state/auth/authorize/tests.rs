@@ -1,4 +1,5 @@
 use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
 
 use super::*;
 use crate::command::{Access, AuthChange, Compare, Envelope, LeaseOption, Operand, PasswordHash, Query, Relation};
@@ -294,5 +295,91 @@ proptest! {
     fn bounds_keep_their_keys(keys in range()) {
         let bounds = Bounds::of(&keys);
         prop_assert_eq!(Bounds::of(&bounds.to_range()), bounds);
+    }
+}
+
+/// Returns a store in which `app` has `count` roles. Role N may read and write the keys from N up to
+/// N + 1, as four digits.
+fn with_adjacent_roles(count: usize) -> State {
+    let roles = Vec::from_iter((0..count).map(|number| [(Access::ReadWrite, numbers(number, number + 1))]));
+    State::with_roles(&Vec::from_iter(roles.iter().map(|role| &role[..])))
+}
+
+fn numbers(start: usize, end: usize) -> KeyRange<'static> {
+    KeyRange::between(format!("{start:04}").into_bytes(), Some(format!("{end:04}").into_bytes()))
+}
+
+/// A reader still uses a copy of the state from before the revocation.
+#[test]
+fn revocation_among_many_roles_applies_at_once() {
+    let role = || "50".to_owned();
+    let keys = || Bounds::of(&numbers(50, 51));
+    for revocation in [
+        AuthChange::RevokeRole { user: "app".into(), role: role() },
+        AuthChange::DeleteRole { role: role() },
+        AuthChange::RevokePermission { role: role(), keys: keys() },
+        AuthChange::GrantPermission { role: role(), keys: keys(), access: Access::Read },
+    ] {
+        let mut state = with_adjacent_roles(100);
+        let may_write = |state: &State, keys| state.authorize(APP, Requirement::Write(&keys)).is_ok();
+        let write = Command::Put { key: b"0050", value: b"v" };
+        assert_eq!(state.run_as(APP, &write), Ok(Output::Put));
+        let older = state.clone();
+        state.change(revocation);
+        assert!(may_write(&older, numbers(0, 100)));
+        assert_eq!(state.run_as(APP, &write), FORBIDDEN);
+        let ranges = [numbers(0, 100), numbers(0, 50), numbers(51, 100)];
+        assert_eq!(ranges.map(|keys| may_write(&state, keys)), [false, true, true]);
+    }
+}
+
+#[test]
+fn only_users_with_many_roles_are_merged() {
+    for (roles, is_merged) in [(1, false), (1000, true)] {
+        let state = with_adjacent_roles(roles);
+        let rights = Rights::new(&state.auth, &state.leases, "app", state.auth.user("app").unwrap());
+        assert_eq!(rights.merged.is_some(), is_merged);
+    }
+}
+
+/// Enough roles that revocations take the user across [`SEARCHED_ROLES_MAX`].
+const ROLES: usize = SEARCHED_ROLES_MAX + 4;
+
+fn auth_change() -> impl Strategy<Value = AuthChange> {
+    let role = || (0..ROLES).prop_map(|number| number.to_string());
+    // These include empty ranges, which an etcd snapshot may contain.
+    let keys = || range().prop_map(|keys| Bounds::of(&keys));
+    let access = prop::sample::select(&[Access::Read, Access::Write, Access::ReadWrite][..]);
+    prop_oneof![
+        6 => (role(), keys(), access).prop_map(|(role, keys, access)| AuthChange::GrantPermission { role, keys, access }),
+        4 => (role(), keys()).prop_map(|(role, keys)| AuthChange::RevokePermission { role, keys }),
+        3 => role().prop_map(|role| AuthChange::GrantRole { user: "app".into(), role }),
+        2 => role().prop_map(|role| AuthChange::RevokeRole { user: "app".into(), role }),
+        1 => role().prop_map(|role| AuthChange::DeleteRole { role }),
+        2 => role().prop_map(|role| AuthChange::AddRole { role }),
+    ]
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::with_cases(128) })]
+
+    #[test]
+    fn merged_roles_decide_like_a_search_of_each(
+        changes in prop::collection::vec(auth_change(), 1..40),
+        asked in prop::collection::vec(range(), 12),
+    ) {
+        let mut state = State::with_roles(&[&[][..]; ROLES]);
+        for change in changes {
+            if state.auth.change(change).is_err() {
+                continue;
+            }
+            let user = state.auth.user("app").unwrap();
+            let search = Rights { auth: &state.auth, leases: &state.leases, name: "app", user, merged: None };
+            let on_keys = asked.iter().flat_map(|keys| [Requirement::Read(keys), Requirement::Write(keys)]);
+            for requirement in on_keys.chain([Requirement::Writer]) {
+                let is_permitted = state.authorize(APP, requirement).is_ok();
+                prop_assert_eq!(is_permitted, search.permit(requirement).is_ok(), "{:?}", requirement);
+            }
+        }
     }
 }
