@@ -25,8 +25,8 @@ pub struct Envelope<'a> {
     #[serde(with = "serde_bytes")]
     pub idempotency_key: Option<&'a [u8]>,
     /// Whether the commands share the largest work limit, `Cost::LONG`. A work limit bounds the
-    /// keys that the commands visit and the bytes that they copy. A member proposes only one long
-    /// envelope at a time, so that ordinary commands never wait behind many long ones.
+    /// keys that the commands visit and the bytes that they copy. A member proposes the long
+    /// envelopes that may be slow one at a time, so that ordinary commands never wait behind many.
     pub is_long: bool,
     /// The commands, in order.
     pub commands: SmallVec<[Command<'a>; 1]>,

@@ -8,6 +8,9 @@
 //! For example, A, B and C visit 200, 99,900 and 200 keys. A gets the permit, and proposes all three.
 //! The store applies A, and defers B and C. Those two have kept their places in the queue for the
 //! permit, and each is then the first command of its own envelope.
+//!
+//! A write with an idempotency key cannot share an envelope. `write_plan.rs` lets the simple ones
+//! go without the permit instead.
 
 use std::collections::BTreeMap;
 use std::pin::pin;

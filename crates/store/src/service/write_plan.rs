@@ -8,6 +8,7 @@
 //! | is audited | yes | no | yes |
 //! | may return more than the largest reservation | yes | yes | yes |
 //! | is *long*: it has the higher work limit of `state/cost.rs` | yes | yes | yes |
+//! | is long, but a simple write with an idempotency key | yes | no | yes |
 //!
 //! A member has one permit, so these envelopes cannot occupy the store or overdraw the memory
 //! budget together. A *detached* envelope runs in a task that outlives a canceled request.
@@ -17,7 +18,7 @@ use std::time::Duration;
 use raftkv_log::Space;
 use raftkv_memory_budget::{Account, UNRESERVED_BYTES_MAX};
 
-use crate::command::{Command, Envelope, size_bytes};
+use crate::command::{Block, Command, Envelope, KeyRange, Op, size_bytes};
 use crate::service::limits::results;
 use crate::service::{QUEUE_TIMEOUT, audit};
 
@@ -56,7 +57,8 @@ impl WritePlan {
             return WritePlan { yields_to_scripts, needs: None };
         }
 
-        let takes_permit = envelope.is_long || result_bytes > results::reservation_bytes_max(account);
+        let may_be_slow = envelope.is_long && !is_simple_with_key(envelope);
+        let takes_permit = may_be_slow || result_bytes > results::reservation_bytes_max(account);
         // Commands that free space must succeed, however many long commands other clients send.
         let permit_timeout = if envelope.space() == Space::Frees { Duration::MAX } else { QUEUE_TIMEOUT };
         let needs = Needs {
@@ -65,7 +67,7 @@ impl WritePlan {
             // The client may retry on another member, and the store keeps the retry's result only
             // for 60 s. If this write waited longer, it could be applied a second time.
             timeout: if envelope.idempotency_key.is_some() { QUEUE_TIMEOUT } else { Duration::MAX },
-            is_detached: takes_permit || is_audited,
+            is_detached: takes_permit || envelope.is_long || is_audited,
             // An idempotency key belongs to a whole envelope. A shared command waits as a copy.
             is_shared: envelope.is_long
                 && envelope.idempotency_key.is_none()
@@ -73,4 +75,32 @@ impl WritePlan {
         };
         WritePlan { yields_to_scripts, needs: Some(needs) }
     }
+}
+
+/// Returns whether an envelope has an idempotency key, and only puts one key, deletes one key, or
+/// deletes a range without returning it.
+///
+/// Such a write needs no permit, so it keeps group commit. It returns at most one value, for which
+/// it reserves memory. And a key is deleted only once, so many range deletions together take no
+/// longer than one may take alone. That requires a short idempotency key: if the store has no space
+/// for the result, it rolls the deletion back.
+///
+/// Other long writes with an idempotency key are committed one by one. They cannot share an
+/// envelope, which has only one key, without a new command format. They cannot share the permit
+/// either: each envelope has the whole long work limit, and an earlier write may change how much of
+/// it a transaction uses.
+fn is_simple_with_key(envelope: &Envelope<'_>) -> bool {
+    let [Command::Txn(blocks)] = &envelope.commands[..] else { return false };
+    let [Block { when, then, or_else }] = &blocks[..] else { return false };
+    let is_simple = matches!(
+        (&when[..], &then[..], &or_else[..]),
+        (
+            [],
+            [Op::Put { value: Some(_), .. }
+                | Op::Delete { keys: KeyRange::One(_), .. }
+                | Op::Delete { prev: false, .. }],
+            []
+        )
+    );
+    is_simple && envelope.has_short_key()
 }

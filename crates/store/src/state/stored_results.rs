@@ -19,6 +19,7 @@ use super::map::key::Key;
 use super::map::relocation::{Defragment, Defragmentation, MOVED_BYTES_MAX, Relocate};
 use super::map::tree::Tree;
 use crate::clocks::StoreInstant;
+use crate::command::Envelope;
 
 /// How long a result is stored. Clients must stop retrying before then.
 pub const KEPT_MILLIS: u64 = 60_000;
@@ -42,6 +43,9 @@ const TOTAL_WITH_LARGE_BYTES_MAX: u64 = 32 << 20;
 /// The same rule for results of medium size. A plain write takes about 60 bytes.
 const MEDIUM_RESULT_BYTES: u64 = 128;
 const TOTAL_WITH_MEDIUM_BYTES_MAX: u64 = 48 << 20;
+
+/// The encoded result of an operation that returns no values is at most this large.
+pub(super) const PLAIN_RESULT_BYTES_MAX: u64 = 20;
 
 /// Memory for a result besides its bytes: its slots in two trees, and a second copy of its ID.
 const OVERHEAD_BYTES: u64 = 224;
@@ -136,6 +140,14 @@ impl StoredResults {
 
     pub fn deadlines(&self) -> &Deadlines {
         &self.deadlines
+    }
+}
+
+impl Envelope<'_> {
+    /// Returns whether the envelope has an idempotency key that is short enough to make the result
+    /// of a transaction with one plain operation small. [`StoredResults::may_keep`] always accepts it.
+    pub(crate) fn has_short_key(&self) -> bool {
+        self.idempotency_key.is_some_and(|id| id.len() as u64 + 2 * PLAIN_RESULT_BYTES_MAX <= MEDIUM_RESULT_BYTES)
     }
 }
 

@@ -14,7 +14,7 @@ use crate::command::Envelope;
 use crate::state::Results;
 use crate::testing::{Member, caller};
 use crate::{Block, Caller, Error, KeyRange, Login, Op, Rejection, Session};
-use crate::{Compare, OpResult, Operand, Relation};
+use crate::{Compare, LeaseOption, OpResult, Operand, Relation};
 
 const WAIT: Duration = Duration::from_secs(5);
 
@@ -132,4 +132,45 @@ async fn long_write_that_gave_up_is_not_taken_along() {
     assert_eq!(member.serve(count(session, 1), Member::commit).await, Ok(1));
     let stored = member.serve(session.get(b"count", None, Stale), Member::commit).await.unwrap();
     assert_eq!(stored.value.unwrap().value, "1");
+}
+
+fn only(op: Op<'_>) -> Block<'_> {
+    Block { then: vec![op], ..Block::default() }
+}
+
+/// Sends a transaction from each of ten clients, with idempotency keys of `key_bytes`. Returns how
+/// many long envelopes reach the log before it commits one.
+async fn long_envelopes_in_flight(block: Block<'_>, key_bytes: usize) -> usize {
+    let mut member = start();
+    member.apply(2 + KEYS, Command::Put { key: b"large", value: &[0; 100_000] });
+    let service = member.service.clone();
+    let clients = join_all((0..10).map(async |number| {
+        let key = vec![b'0' + number; key_bytes];
+        service.session(&caller()).transact(vec![block.clone()], Some(&key)).await
+    }));
+    let mut held = Vec::new();
+    let log = |member: &Member, request| match long_envelope(&request) {
+        Some(_) => held.push(request),
+        None => member.commit(request),
+    };
+    member.serve(timeout(WAIT, clients), log).await.expect_err("the log holds the long envelopes");
+    held.len()
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_simple_writes_with_keys_commit_together() {
+    let (queue, large) = (KeyRange::Prefix(b"queue/".into()), KeyRange::One(b"large".into()));
+    let delete = |keys: &KeyRange<'static>, prev| only(Op::Delete { keys: keys.clone(), prev });
+    let swap = Op::Put { key: b"large".into(), value: Some(b"1".into()), lease: LeaseOption::None, prev: true };
+    let when = vec![Compare { keys: queue.clone(), relation: Relation::Equal, operand: Operand::Version(1) }];
+    for (story, block, key_bytes, in_flight) in [
+        ("a prefix deletion", delete(&queue, false), 36, 10),
+        ("a deletion that returns a large value", delete(&large, true), 36, 10),
+        ("a put that returns a large value", only(swap), 36, 10),
+        ("a deletion that returns a range", delete(&queue, true), 36, 1),
+        ("a condition on a range", Block { when, ..delete(&large, false) }, 36, 1),
+        ("a deletion whose result may find no space", delete(&queue, false), 89, 1),
+    ] {
+        assert_eq!(long_envelopes_in_flight(block, key_bytes).await, in_flight, "{story}");
+    }
 }

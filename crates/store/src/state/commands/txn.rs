@@ -23,12 +23,10 @@ use crate::state::map::key::Key;
 use crate::state::map::tree::{Count, Tree};
 use crate::state::map::value::{Revisions, Value};
 use crate::state::result::{ApplyError, OpResult, Output, Page, TxnResult};
+use crate::state::stored_results::PLAIN_RESULT_BYTES_MAX;
 
 /// Largest result of a transaction with an `Idempotency-Key`, which has to be stored.
 const STORED_RESULT_BYTES_MAX: u64 = 4 << 20;
-
-/// The encoded result of an operation that returns no values is at most this large.
-const PLAIN_RESULT_BYTES_MAX: u64 = 20;
 
 /// A revision that overwrites or deletes more keys than this starts a new chunk of the history.
 ///
