@@ -100,6 +100,9 @@ impl Session<'_> {
 /// A result reveals the keys and values that it returns. It also comes with a hash of its command,
 /// against which a value can be guessed. So the result of a write is harmless only if the
 /// compaction has kept all that it wrote.
+///
+/// So after `raftkv put` and `raftkv del`, an erasure waits until the put is 60 s old. The result
+/// cannot be dropped earlier, because a late retry of the put would then write the value again.
 fn newest_revealing_result(
     state: &State,
     work_limit: &WorkLimit,

@@ -18,6 +18,10 @@ const STATUS_DELAY: Duration = Duration::from_secs(2);
 /// How often the command checks on a member that is erasing its files.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
+/// Tells the operator why an erasure soon after a write takes long.
+const WAIT_NOTE: &str = "if the deleted data was written in the last minute, this waits up to 60 s until the results \
+                         that are stored for retries expire, because they could reveal it";
+
 /// An erasure that has passed its checks.
 #[derive(Default)]
 pub struct Erasure {
@@ -78,7 +82,7 @@ impl Erasure {
         let mut erased = BTreeSet::new();
         while !self.members.is_empty() {
             let members = std::mem::take(&mut self.members);
-            warn(format_args!("erasing the files of {}, which may take a minute", counted(members.len(), "member")));
+            warn(format_args!("erasing the files of {}; {WAIT_NOTE}", counted(members.len(), "member")));
             // Each member may first wait for stored results to expire. So all members start at the
             // same time, and their waits overlap.
             for (member, remaining) in members.iter().zip(join_all(members.iter().map(ReachedMember::erase)).await) {
