@@ -53,10 +53,10 @@ pub enum Error {
     /// A secret, a certificate or a key cannot be used.
     #[error("{0}")]
     Tls(#[from] raftkv_tls::Error),
-    /// Reading or writing a file failed that records the member's TLS protections, or the mount
-    /// point of its backups.
+    /// The member cannot read or write a record of its earlier runs: its TLS protections, or the
+    /// mount point of its backups.
     #[error("{0}{hint}", hint = disk_hint(.0))]
-    Secured(DiskError),
+    RecordFile(DiskError),
     /// The log has stopped by itself.
     #[error("{0}{hint}", hint = stop_hint(.0))]
     Stopped(#[from] Arc<Stopped>),
@@ -216,7 +216,7 @@ impl Error {
             Error::Start(error) => error.remedy(),
             Error::Stopped(stopped) => stopped.remedy(),
             Error::Directory { source, .. } => source.remedy(),
-            Error::Secured(error) => error.is_medium_error().then_some(Remedy::MoveAside),
+            Error::RecordFile(error) => error.is_medium_error().then_some(Remedy::MoveAside),
             Error::Bind { .. }
             | Error::Usage(_)
             | Error::Tls(_)
@@ -235,7 +235,7 @@ impl Error {
             Error::Directory { source, .. } => source.exit_code(),
             Error::Usage(_) | Error::Tls(_) => USAGE,
             Error::Bind { .. }
-            | Error::Secured(_)
+            | Error::RecordFile(_)
             | Error::Stopped(_)
             | Error::Runtime(_)
             | Error::CreateTemporary { .. }

@@ -69,7 +69,7 @@ impl Protections {
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
                 String::new()
             }
-            read => read.map_err(|source| Error::Secured(DiskError { operation: "read", path, source }))?,
+            read => read.map_err(|source| Error::RecordFile(DiskError { operation: "read", path, source }))?,
         };
         let mut next = String::new();
         for (token, name, is_on) in [
@@ -100,7 +100,7 @@ impl Protections {
         let is_pending = log.has_resumed() && (gets_secret || self.recorded.contains(AUTH_PENDING));
         let content = self.next.clone() + if is_pending { AUTH_PENDING } else { "" };
         if content != self.recorded {
-            log.write_file(SECURED, content.into_bytes()).await.map_err(Error::Secured)?;
+            log.write_file(SECURED, content.into_bytes()).await.map_err(Error::RecordFile)?;
             info!(
                 protections = ?Vec::from_iter(self.next.lines()),
                 "recorded the TLS settings in the data directory; turning one off will require --allow-plain"

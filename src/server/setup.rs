@@ -202,7 +202,7 @@ impl Setup {
         };
         let mut options = self.log_options();
         options.data_dir = store_dir.path;
-        backup_mount::track(&schedule, &options.data_dir, store_dir.files).map_err(Error::Secured)?;
+        backup_mount::track(&schedule, &options.data_dir, store_dir.files).map_err(Error::RecordFile)?;
         let stop = schedule.start(store.backup_source(), options.disk_usage(), self.backup_metrics.clone());
         Ok(stop.map_err(Error::Runtime)?.boxed())
     }
