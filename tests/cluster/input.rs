@@ -48,21 +48,50 @@ fn value_is_stored_unchanged_or_refused() {
         shell.must_run("put k --file notes");
         assert_eq!(node.must_get("k"), bytes);
     }
-    for value in ["@notes", "-"] {
+    for value in ["@notes", "-", "--file=notes", "-file=notes"] {
         shell.must_fail(&format!("put new {value}"), 2, &["--file", "'--'"]);
         shell.must_fail("get new", 1, &[]);
-        for line in ["put k --", "put -- k", "put --literal k"] {
+        let is_flag = value.contains("file=");
+        for line in ["put k --", "put -- k"].into_iter().chain((!is_flag).then_some("put --literal k")) {
             shell.must_run("put k old");
             shell.must_run(&format!("{line} {value}"));
             assert_eq!(shell.must_run("get k"), value);
         }
     }
+    // The key of `put "$key" -- "$value"` must not name a file either.
+    shell.must_fail("put --file=notes -- new", 2, &["ambiguous"]);
     shell.must_fail("put k --file /dev/zero", 2, &["limit of 4 MiB"]);
     shell.must_fail("put k -- two words", 2, &["quote a value"]);
     shell.must_fail("txn notes", 2, &["--file notes"]);
     shell.must_fail(r#"txn {"then":[{"put":{"key":"a","value":"1"}}],"then":[]}"#, 2, &["duplicate field"]);
     shell.with("RAFTKV_TOKEN", "token\r").must_fail("get k", 2, &["Windows line ending"]);
     shell.must_fail("backup nas:/kv/", 2, &["HOST:PATH"]);
+}
+
+/// Scripts rely on these codes, which `docs/cli.md` lists.
+#[test]
+fn unreadable_source_has_its_documented_exit_code() {
+    let cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster);
+    shell.must_run("backup good.backup");
+    shell.write("notes", "no backup, export or key");
+    for file in ["missing", "notes"] {
+        for source in [file, &format!("good.backup --identity {file}")] {
+            shell.must_fail(&format!("import {source}"), 3, &[file]);
+            shell.must_fail(&format!("restore {source} --data-dir new"), 1, &[file]);
+        }
+    }
+}
+
+#[test]
+fn import_of_a_plain_directory_suggests_files() {
+    let cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster);
+    fs::create_dir_all(shell.dir.join("site/css")).unwrap();
+    shell.write("site/css/main.css", "p {}");
+    shell.must_fail("import site --prefix web/", 3, &["has no backups", "--files site"]);
+    shell.must_run("import --files site --prefix web/");
+    assert_eq!(shell.must_run("get web/css/main.css"), "p {}");
 }
 
 #[test]

@@ -3,7 +3,7 @@
 
 use std::ffi::OsString;
 
-use clap::error::{ContextKind, ContextValue};
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Args, Command, value_parser};
 use raftkv_config::sources::lenient;
 
@@ -52,6 +52,21 @@ pub fn restore_single_dash(mut error: clap::Error, typed: &[OsString]) -> clap::
     }
     error.insert(ContextKind::InvalidArg, ContextValue::String(flag));
     error
+}
+
+/// Fails if the normalized arguments of `put` have `--file=FILE` as one word.
+///
+/// In `raftkv put KEY "$value"`, that word may be the value, and must not make the command store a
+/// local file. No single value can supply the two words `--file FILE`. clap does not tell the two
+/// forms apart.
+pub fn reject_attached_file(args: &[OsString]) -> Result<(), clap::Error> {
+    let mut flags = args.iter().take_while(|arg| *arg != "--");
+    if flags.any(|arg| arg.as_encoded_bytes().starts_with(b"--file=")) {
+        let why = "an argument that starts with --file= is ambiguous. To write the value itself, put '--' before it. \
+                   To read a file, use '--file FILE' with a space\n";
+        return Err(clap::Error::raw(ErrorKind::InvalidValue, why));
+    }
+    Ok(())
 }
 
 /// Adds a second dash to flags such as `-id`, because Go programs like etcd accept both. `-ojson`

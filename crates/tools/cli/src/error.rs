@@ -50,6 +50,9 @@ pub enum CommandError {
     /// A file or an S3 object cannot be accessed. Nothing was changed in the cluster.
     #[error("{0}")]
     File(String),
+    /// Backups cannot be accessed. Nothing was changed in the cluster.
+    #[error(transparent)]
+    Backup(Box<raftkv_backup::Error>),
     #[error("cannot write to stdout: {0}")]
     Output(#[from] io::Error),
     #[error("cannot start the runtime: {0}")]
@@ -95,6 +98,7 @@ impl CommandError {
             CommandError::Client(Error::Rejected(_) | Error::NotApplied(_) | Error::Handshake(..))
             | CommandError::Client(Error::Unauthenticated(_) | Error::Forbidden(_) | Error::Compacted(_))
             | CommandError::File(_)
+            | CommandError::Backup(_)
             | CommandError::Runtime(_) => NOT_APPLIED,
             // Of the client's errors, only `Unknown` is left. Printing can fail after a write.
             CommandError::Client(_) | CommandError::Partial { .. } | CommandError::Output(_) => UNKNOWN,
@@ -110,7 +114,7 @@ impl From<raftkv_tls::Error> for CommandError {
 
 impl From<raftkv_backup::Error> for CommandError {
     fn from(error: raftkv_backup::Error) -> Self {
-        CommandError::File(error.to_string())
+        CommandError::Backup(Box::new(error))
     }
 }
 

@@ -118,6 +118,9 @@ fn parse(args: impl Iterator<Item = OsString>) -> Result<Invocation, clap::Error
         }
         Invocation::Etcd(_) => {}
         Invocation::Command(command) => {
+            if let CliCommand::Put(_) = command.as_ref() {
+                arguments::reject_attached_file(&args)?;
+            }
             if let CliCommand::Config(show) = command.as_mut() {
                 complete(&mut show.config, &mut settings, &variables)?;
                 show.settings = settings.values;

@@ -4,6 +4,7 @@ use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use raftkv_base::message::quote;
 use raftkv_client::{Client, Range};
 
 use super::{ClientCommand, CommandError, Printer, Result};
@@ -106,7 +107,7 @@ impl Import {
                  save FILE` or `raftkv export > FILE`",
             ));
         }
-        let source = self.access.read(url, None, ranges).await?;
+        let source = self.access.read(url, None, ranges).await.map_err(|error| suggest_files(error, url))?;
         self.completeness.check(&source)?;
         if source.entries.is_empty() && !self.delete {
             return Err(CommandError::failed("no key matches in the source; check the source and --prefix"));
@@ -128,6 +129,19 @@ impl Import {
         }
         Ok(source)
     }
+}
+
+/// Suggests `--files` if the source is a local directory without backups.
+fn suggest_files(error: CommandError, source: &OsStr) -> CommandError {
+    let CommandError::Backup(cause) = &error else { return error };
+    let directory = Path::new(source);
+    if !matches!(**cause, raftkv_backup::Error::NoBackups(_)) || !directory.is_dir() {
+        return error;
+    }
+    CommandError::File(format!(
+        "{error}. To import each file of the directory as a key, use --files {} with a --prefix",
+        quote(directory)
+    ))
 }
 
 fn read_files(directory: &Path, ranges: &[Range]) -> Result<Contents> {

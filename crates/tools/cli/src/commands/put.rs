@@ -44,6 +44,8 @@ pub struct Put {
     escaped: Vec<OsString>,
 
     /// Write the contents of this file unchanged, or stdin for -
+    ///
+    /// The form --file=FILE is an error, because it may be the value in a script.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["value", "literal"])]
     file: Option<PathBuf>,
 
