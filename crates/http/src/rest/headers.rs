@@ -42,13 +42,17 @@ pub struct Headers {
 /// The preconditions for writing a key.
 #[derive(Debug, Default)]
 pub struct Preconditions<'k> {
+    /// The compares that must all hold.
     pub compares: Vec<Compare<'k>>,
+    /// The compares of which one must fail, if there are any. They express an `If-Match` with
+    /// several ETags, because a transaction has no "or": each says that the key lacks one ETag.
+    pub mismatches: Vec<Compare<'k>>,
     pub idempotency_key: Option<&'k [u8]>,
 }
 
 impl Preconditions<'_> {
     pub fn is_unconditional(&self) -> bool {
-        self.compares.is_empty() && self.idempotency_key.is_none()
+        self.compares.is_empty() && self.mismatches.is_empty() && self.idempotency_key.is_none()
     }
 }
 
@@ -61,7 +65,8 @@ impl Headers {
             cached_etags: if is_read { headers.remove(header::IF_NONE_MATCH) } else { None },
             accept: headers.remove(ACCEPT),
             host: headers.remove(HOST),
-            last_event_id: headers.remove(&LAST_EVENT_ID),
+            // A client that has not received an event yet may send an empty ID.
+            last_event_id: headers.remove(&LAST_EVENT_ID).filter(|id| !id.is_empty()),
             leader_timeout: headers.remove(&X_LEADER_TIMEOUT),
             is_read,
         }
@@ -97,22 +102,26 @@ impl Headers {
 
     /// Returns the preconditions for writing `key`.
     pub fn preconditions<'k>(&'k self, key: &'k [u8]) -> Result<Preconditions<'k>, ApiError> {
+        let compare = |relation, operand| Compare { keys: KeyRange::One(key.into()), relation, operand };
+        let differs = |revision| compare(Relation::NotEqual, Operand::ModRevision(revision));
         let mut compares = Vec::new();
+        let mut mismatches = Vec::new();
         if let Some(header) = self.condition(IF_MATCH) {
-            let (relation, operand) = match EtagPattern::parse(header)? {
-                EtagPattern::Revision(revision) => (Relation::Equal, Operand::ModRevision(revision)),
-                EtagPattern::Any => (Relation::NotEqual, Operand::Version(MISSING_KEY_VERSION)),
-            };
-            compares.push(Compare { keys: KeyRange::One(key.into()), relation, operand });
+            match EtagPattern::parse(header)? {
+                EtagPattern::Any => compares.push(compare(Relation::NotEqual, Operand::Version(MISSING_KEY_VERSION))),
+                EtagPattern::Revisions(revisions) => match revisions[..] {
+                    [revision] => compares.push(compare(Relation::Equal, Operand::ModRevision(revision))),
+                    _ => mismatches.extend(revisions.into_iter().map(differs)),
+                },
+            }
         }
         if let Some(header) = self.condition(IF_NONE_MATCH) {
-            let (relation, operand) = match EtagPattern::parse(header)? {
-                EtagPattern::Revision(revision) => (Relation::NotEqual, Operand::ModRevision(revision)),
-                EtagPattern::Any => (Relation::Equal, Operand::Version(MISSING_KEY_VERSION)),
-            };
-            compares.push(Compare { keys: KeyRange::One(key.into()), relation, operand });
+            match EtagPattern::parse(header)? {
+                EtagPattern::Any => compares.push(compare(Relation::Equal, Operand::Version(MISSING_KEY_VERSION))),
+                EtagPattern::Revisions(revisions) => compares.extend(revisions.into_iter().map(differs)),
+            }
         }
-        Ok(Preconditions { compares, idempotency_key: self.idempotency_key() })
+        Ok(Preconditions { compares, mismatches, idempotency_key: self.idempotency_key() })
     }
 
     pub fn idempotency_key(&self) -> Option<&[u8]> {
@@ -151,8 +160,8 @@ fn check_idempotency_key(key: &[u8]) -> Result<(), ApiError> {
 enum EtagPattern {
     /// `*`, which matches if the key exists.
     Any,
-    /// An ETag, which matches if the last write of the key had this revision.
-    Revision(u64),
+    /// One or more ETags, which match if the last write of the key had one of these revisions.
+    Revisions(Vec<u64>),
 }
 
 impl EtagPattern {
@@ -161,11 +170,11 @@ impl EtagPattern {
         if text == "*" {
             return Ok(EtagPattern::Any);
         }
-        let Some(revision) = parse_etag(text) else {
-            let reason = "If-Match and If-None-Match accept * or one ETag of this key, such as \"7\"";
+        let Some(revisions) = text.split(',').map(parse_etag).collect() else {
+            let reason = "If-Match and If-None-Match accept * or ETags of this key, such as \"7\"";
             return Err(ApiError::bad_request(reason).not_applied());
         };
-        Ok(EtagPattern::Revision(revision))
+        Ok(EtagPattern::Revisions(revisions))
     }
 }
 

@@ -39,6 +39,29 @@ async fn written_value_is_read() {
     assert_eq!(client.ask(request("HEAD", "/my-key")).await.header("content-length"), Some("0"));
 }
 
+/// A client has seen two versions of a counter, and accepts either.
+#[tokio::test]
+async fn write_honors_a_list_of_etags() {
+    let server = Server::start().await;
+    let with = |headers: &str, request: String| request.replacen("host", &format!("{headers}\r\nhost"), 1);
+    server.ask(with(r#"if-match: "1", "2""#, put("count", "0"))).await.rejects(412, "not applied");
+    assert_eq!(server.ask(put("count", "0")).await.status, 204);
+    for (headers, status, value) in [
+        (r#"if-match: "1", "2""#, 204, "1"),
+        (r#"if-match: W/"3","9""#, 204, "2"),
+        (r#"if-match: "2", "3""#, 412, "3"),
+        (r#"if-none-match: "3", "4""#, 412, "3"),
+        ("if-match: \"3\", \"4\"\r\nif-none-match: \"4\"", 412, "3"),
+        (r#"if-match: "4", *"#, 400, "3"),
+        (r#"if-none-match: "2", "3""#, 204, "3"),
+    ] {
+        assert_eq!(server.ask(with(headers, put("count", value))).await.status, status, "{headers}");
+        assert_eq!(server.ask(get("count")).await.text() == value, status == 204, "{headers}");
+    }
+    let delete = || with(r#"if-match: "4", "5""#, request("DELETE", "/v1/kv/count"));
+    assert_eq!((server.ask(delete()).await.status, server.ask(delete()).await.status), (204, 412));
+}
+
 /// Two clients want the same lock.
 #[tokio::test]
 async fn short_path_honors_conditions() {
@@ -50,7 +73,7 @@ async fn short_path_honors_conditions() {
     assert_eq!((late.header("etag"), late.header("x-raft-index")), (Some("\"2\""), Some("3")));
     assert_eq!(server.ask(with("if-match: \"2\"", "third")).await.status, 204);
     server.ask(with("if-match: \"2\"", "fourth")).await.rejects(412, "at revision 3");
-    server.ask(with("if-match: \"0\"", "fourth")).await.rejects(400, "one ETag of this key");
+    server.ask(with("if-match: \"0\"", "fourth")).await.rejects(400, "ETags of this key");
     for value in ["A", "B", "A"] {
         let headers = if value == "A" { "idempotency-key: 7" } else { "x: y" };
         assert_eq!(server.ask(with(headers, value)).await.status, 204);

@@ -60,6 +60,14 @@ async fn progress_ends_each_revision_and_splits_none() {
     }
 }
 
+/// Some libraries for server-sent events send the header before they have received an event.
+#[tokio::test]
+async fn empty_event_id_counts_as_none() {
+    let server = Server::start().await;
+    write(&server, &["a"], 1).await;
+    Stream::open(&server, "revision=2", Some("")).await.expect(["put a", "progress 2"]).await;
+}
+
 /// Another member has sent the first half of a revision that this one has not applied yet.
 #[tokio::test]
 async fn lagging_member_sends_no_early_progress() {

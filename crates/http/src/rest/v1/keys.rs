@@ -144,10 +144,20 @@ async fn transact(
     preconditions: Preconditions<'_>,
     op: Op<'_>,
 ) -> Result<Revisioned<OpResult>, ApiError> {
-    let txn = vec![Block { when: preconditions.compares, then: vec![op], or_else: Vec::new() }];
-    let Revisioned { header, value: mut result } = kv.transact(txn, preconditions.idempotency_key).await?;
-    // `or_else` is empty, so there is a result only if the preconditions held.
-    if let Some(value) = result.results.pop() {
+    let Preconditions { compares, mismatches, idempotency_key } = preconditions;
+    let outer = |op| Block { when: compares, then: vec![op], or_else: Vec::new() };
+    let txn = if mismatches.is_empty() {
+        vec![outer(op)]
+    } else {
+        vec![outer(Op::Txn(1)), Block { when: mismatches, then: Vec::new(), or_else: vec![op] }]
+    };
+    let Revisioned { header, value: mut result } = kv.transact(txn, idempotency_key).await?;
+    // The other branches are empty, so there is a result only if the preconditions held.
+    let outcome = match result.results.pop() {
+        Some(OpResult::Txn(mut nested)) => nested.results.pop(),
+        outcome => outcome,
+    };
+    if let Some(value) = outcome {
         return Ok(Revisioned { header, value });
     }
 
