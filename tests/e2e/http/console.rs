@@ -125,6 +125,16 @@ fn page_follows_failures_and_elections() {
 }
 
 #[test]
+fn last_resort_member_is_not_offered_as_leader() {
+    run_story("last_resort", || {
+        let mut cluster = Cluster::with_flags(3, &[]);
+        cluster.nodes[2].add_flag("--last-resort");
+        cluster.start_all();
+        cluster
+    });
+}
+
+#[test]
 fn users_see_what_their_roles_permit() {
     run_story("login", || {
         let cluster = Cluster::start_secured(3, &[]);

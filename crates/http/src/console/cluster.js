@@ -112,6 +112,10 @@ function members(cluster, version, report) {
   const shown = logWindow(cluster.members);
   // The demo needs the room for its table of entries.
   const isDetailed = !monitor.isDemo;
+  // The leader refuses a transfer to a last-resort member while another voter can lead.
+  const voters = cluster.members.filter((member) => member.votes && member.isUp);
+  const preferred = voters.filter((member) => !member.position?.is_last_resort);
+  const candidates = preferred.length > 0 ? preferred : voters;
   const row = (member) => {
     const { position } = member;
     const lag =
@@ -121,6 +125,7 @@ function members(cluster, version, report) {
       member.clientUrl && new URL(member.clientUrl).host,
       !position && member.lastSeen && `last seen ${clock(member.lastSeen.time)}`,
       !member.votes && !member.isUp && 'learner',
+      position?.is_last_resort && 'last resort',
       position && `term ${position.term}`,
       lag !== null && `lag ${integer(lag)}`,
       isDetailed && position?.round_trip_seconds != null && `round trip ${duration(position.round_trip_seconds)}`,
@@ -128,7 +133,7 @@ function members(cluster, version, report) {
       isDetailed && member === self && version && `version ${version}`,
       isDetailed && member === self && startTime() && `started ${dateTime(startTime())}`,
     ];
-    const canLead = session.isAdmin && leader && member !== leader && member.votes && member.isUp;
+    const canLead = session.isAdmin && leader && member !== leader && candidates.includes(member);
     return h(
       'li',
       {},

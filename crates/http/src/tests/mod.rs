@@ -318,6 +318,7 @@ fn status(commit: u64) -> NodeStatus {
             applied: commit,
             log_terms: Vec::new(),
             round_trip_seconds: None,
+            is_last_resort: false,
         },
         findings: Vec::new(),
         verify_error: None,

@@ -144,6 +144,7 @@ impl<A: Send + 'static> Node<A> {
             applied: self.service.commits.applied(),
             log_terms: self.log_terms(),
             round_trip_seconds: to_leader.and_then(|peer| peer.round_trip_seconds),
+            is_last_resort: self.settings.is_last_resort,
         }
     }
 }

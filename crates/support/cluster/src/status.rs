@@ -316,6 +316,9 @@ pub struct Position {
     pub log_terms: Vec<LogPosition>,
     /// The last round-trip time to its leader.
     pub round_trip_seconds: Option<f64>,
+    /// Whether it leads only while no other voter can. JSON omits `false`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_last_resort: bool,
 }
 
 /// How the leader sends entries to a member.

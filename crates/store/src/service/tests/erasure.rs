@@ -29,6 +29,7 @@ fn node_status(set_aside: &[&str]) -> NodeStatus {
             applied: 1,
             log_terms: Vec::new(),
             round_trip_seconds: None,
+            is_last_resort: false,
         },
         members: Vec::new(),
         upgrade_waits_for: Vec::new(),
