@@ -5,11 +5,14 @@ use std::fs;
 
 use serde_json::Value;
 
-use crate::harness::{Cluster, command, stdout_of};
+use crate::harness::{Cluster, Node, command, free_port, raftkv, stdout_of};
 use crate::pages::root;
 use crate::shell::Shell;
 
 const RELEASES: [&str; 5] = ["0.3", "0.4", "0.5", "0.6", "0.7"];
+
+/// The releases from 0.8 on, whose recordings also have marks and directories of `raftkv etcd`.
+const RELEASES_WITH_MARKS: &[&str] = RELEASES.split_at(5).1;
 
 /// Returns a member that is not started, with the recorded files of a release.
 fn unpack(release: &str) -> (Cluster, Shell) {
@@ -94,5 +97,79 @@ fn export_of_each_release_imports() {
         };
         let recorded = contents(&shell.read("expected-keys.jsonl"));
         assert!(recorded.len() > 80 && contents(&shell.must_run("list --output json")) == recorded);
+    }
+}
+
+/// Starts the recorded member `name` with etcd's flags. It listens on free ports.
+fn start_as_etcd<'a>(cluster: &'a mut Cluster, name: &str, recorded_peer_port: u16) -> &'a mut Node {
+    let node = &mut cluster.nodes[0];
+    let client = format!("http://{}", node.address());
+    let peer = format!("http://127.0.0.1:{recorded_peer_port}");
+    let line = format!(
+        "etcd --name {name} --data-dir {name}.etcd --initial-cluster {name}={peer} --initial-advertise-peer-urls {peer} \
+         --listen-peer-urls http://127.0.0.1:{} --listen-client-urls {client} --advertise-client-urls {client}",
+        free_port()
+    );
+    let mut server = raftkv(&Vec::from_iter(line.split(' ')));
+    server.current_dir(cluster.root.path()).env("RAFTKV_WAL_SEGMENT_BYTES", "16MiB");
+    node.secret = None;
+    node.start_command(server);
+    node
+}
+
+#[test]
+fn nested_directory_of_each_release_starts() {
+    for release in RELEASES_WITH_MARKS {
+        let (mut cluster, _) = unpack(release);
+        let node = start_as_etcd(&mut cluster, "nested", 7021);
+        node.wait_ready();
+        assert_eq!(node.must_get("nested"), b"value");
+    }
+}
+
+/// The rest of `member` shows that there was a store, so the member must not serve an empty one.
+#[test]
+fn nested_directory_without_its_store_only_joins() {
+    for release in RELEASES_WITH_MARKS {
+        let (mut cluster, shell) = unpack(release);
+        fs::remove_dir_all(shell.dir.join("nested.etcd/member/raftkv")).unwrap();
+        start_as_etcd(&mut cluster, "nested", 7021).wait_logged("will join a cluster but not bootstrap one", 1);
+    }
+}
+
+#[test]
+fn marked_directory_of_each_release_does_not_start() {
+    for release in RELEASES_WITH_MARKS {
+        let (mut cluster, shell) = unpack(release);
+        let removed = start_as_etcd(&mut cluster, "removed", 7020);
+        removed.wait();
+        assert!(removed.log().contains("mark.removed"), "{}", removed.log());
+
+        let node = &mut cluster.nodes[0];
+        node.dir = shell.dir.join("unfinished");
+        node.secret = Some(shell.dir.join("secret"));
+        node.start();
+        assert!(!node.wait().success() && node.log().contains("did not finish"), "{}", node.log());
+    }
+}
+
+/// A version that missed a renamed mark would start with an unsafe directory.
+#[test]
+fn every_mark_of_each_release_is_recognized() {
+    for release in RELEASES_WITH_MARKS {
+        let (_cluster, shell) = unpack(release);
+        let marks = shell.read("marks.txt");
+        assert!(marks.lines().count() >= 12, "marks.txt is incomplete");
+        for mark in marks.lines() {
+            let file = shell.dir.join("nested.etcd/member/raftkv").join(mark);
+            fs::write(&file, "").unwrap();
+            // `unmark` clears any mark that it knows, except that of an unfinished operation.
+            let (code, out, err) = shell.run("unmark --data-dir nested.etcd --yes");
+            let is_unfinished = mark.starts_with("mark.unfinished-");
+            assert_eq!((code, file.exists()), (Some(is_unfinished.into()), is_unfinished), "{mark}: {out}{err}");
+            if is_unfinished {
+                fs::remove_file(file).unwrap();
+            }
+        }
     }
 }
