@@ -133,3 +133,16 @@ fn export_skips_unusable_keys_and_exits_1() {
     assert!(errors.contains("working directory cannot be replaced"), "{errors}");
     shell.must_fail("export web/ --files other", 2, &["--prefix"]);
 }
+
+/// A later push of such a directory would delete the keys that the export lacks.
+#[test]
+fn export_of_a_subfolder_yields_no_whole_tree() {
+    let cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster);
+    push(&shell, &[("a", "1"), ("d/b", "1")]);
+    shell.write("part.jsonl", &shell.must_run("export web/d/ --prefix"));
+    shell.must_fail("export web/ --prefix --from part.jsonl --files out", 1, &["does not cover the whole prefix"]);
+    assert_eq!(read_files(&shell.dir.join("out")), None);
+    shell.must_run("export web/d/ --prefix --from part.jsonl --files out");
+    assert_eq!(read_files(&shell.dir.join("out")).unwrap(), files(&[("b", "1")]));
+}

@@ -207,6 +207,20 @@ fn watcher_never_touches_the_files_of_others() {
     shell.must_fail(WATCH, 3, &["the file mine"]);
 }
 
+/// The watcher deletes its unfinished copy, which it must not look for in another program's directory.
+#[test]
+fn watcher_refuses_a_link_in_place_of_its_copies() {
+    let cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster);
+    push(&shell, &[("a", "1")]);
+    let theirs = files(&[("staging/draft", "1")]);
+    write_files(&shell.dir.join("theirs"), &theirs);
+    symlink("theirs", shell.dir.join(".config.raftkv")).unwrap();
+    let watcher = Watcher::start(&cluster, &[]);
+    watcher.wait_logged("is not a directory that this user owns");
+    assert_eq!(read_files(&shell.dir.join("theirs")).unwrap(), theirs);
+}
+
 /// After a power cut, a file has its content only if it was synced, and its name only if its
 /// directory was synced.
 #[test]

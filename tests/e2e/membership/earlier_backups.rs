@@ -1,11 +1,12 @@
 //! Tests members that start with empty data directories, although their target has backups.
 
-use std::fs;
-use std::os::unix::fs::symlink;
+use std::fs::{self, DirBuilder, Permissions};
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt, symlink};
 use std::path::PathBuf;
 
 use super::startup::{must_have_data, must_wait, start_with_data};
 use crate::harness::{Cluster, Node, must_run, run, wait_for};
+use crate::requirements::require_program;
 
 /// Returns members that are not started, and their target.
 fn with_target(count: usize) -> (Cluster, PathBuf) {
@@ -38,6 +39,14 @@ fn empty_members_wait_for_a_restore() {
     must_run(&["restore", &target, "--data-dir", &dir]);
     node.start();
     must_have_data(&cluster);
+}
+
+/// The member needs no peer, so it could bootstrap before its first listing has returned.
+#[test]
+fn single_member_waits_for_its_first_listing() {
+    let (mut cluster, _) = after_the_loss_of_all_disks(1);
+    cluster.nodes[0].start();
+    must_wait(&cluster.nodes[0], "has the backups of an earlier cluster; check");
 }
 
 #[test]
@@ -81,6 +90,28 @@ fn unreadable_target_delays_only_a_bootstrap() {
     cluster.nodes[2].wipe();
     cluster.nodes[1..].iter_mut().for_each(Node::start);
     must_have_data(&cluster);
+}
+
+/// The share is not mounted, so its mount point is empty, and the member cannot write to it.
+#[test]
+fn empty_mount_point_delays_a_bootstrap() {
+    // Root ignores the mode of a directory, unless it gives up its capabilities.
+    let is_root = rustix::process::geteuid().is_root();
+    if is_root && !require_program("setpriv") {
+        return;
+    }
+    let mut cluster = Cluster::with_flags(1, &["--request-timeout=500ms"]);
+    let share = cluster.root.path().join("share");
+    DirBuilder::new().mode(0o555).create(&share).unwrap();
+    let node = &mut cluster.nodes[0];
+    if is_root {
+        node.launcher = vec!["setpriv".into(), "--bounding-set=-all".into()];
+    }
+    node.add_flag(&format!("--backup-to={}", share.join("backups").display()));
+    node.start();
+    must_wait(node, "cannot check whether --backup-to has the backups");
+    fs::set_permissions(&share, Permissions::from_mode(0o755)).unwrap();
+    node.wait_ready();
 }
 
 #[test]

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::{count, fill, fill_with, revision};
 use crate::harness::{Cluster, Node, agent, block_on, command, request, stdout_of, wait_for};
 use crate::requirements::require_program;
-use crate::shell::Shell;
+use crate::shell::{PASSWORD, Shell};
 
 fn undo(node: &Node, query: &str) -> (u16, Value) {
     let response = request("POST", node.port, &format!("/v1/undo?{query}"), b"").unwrap();
@@ -172,4 +172,30 @@ fn endpoint_has_the_permissions_of_a_certificate() {
     assert_eq!(undo("&prefix=k/a")["created"], 1);
     assert_eq!(root.must_run("list"), "k/a\t1\n");
     assert!(root.must_run("history k/a --limit 1").contains("\tann\tput\t"));
+}
+
+/// The lease also has a key of another application, so Ann may not attach her key to it again.
+#[test]
+fn undo_needs_the_permission_for_the_whole_lease() {
+    if !require_program("curl") {
+        return;
+    }
+    let cluster = Cluster::start_secured(1, &[]);
+    let root = Shell::root(&cluster);
+    root.add_user("ann", "k/");
+    root.export_ca();
+    let lease = root.must_run("lease grant 1h");
+    for key in ["k/a", "other"] {
+        root.must_run(&format!("put {key} 1 --lease {}", lease.trim()));
+    }
+    root.must_run("del k/a");
+    let preview = || -> Value {
+        let mut curl = command("curl");
+        curl.args(["-s", "-XPOST", "--cacert", "ca.crt", "-u", &format!("ann:{PASSWORD}")]);
+        curl.arg(format!("{}/v1/undo?revision=4&prefix=k/&include_leased&dry_run", cluster.nodes[0].endpoint()));
+        stdout_of(curl.current_dir(&root.dir)).parse().unwrap()
+    };
+    assert_eq!(preview()["blocked"], json!({ "forbidden": 1 }));
+    root.must_run("del other");
+    assert_eq!(preview()["created"], 1);
 }
