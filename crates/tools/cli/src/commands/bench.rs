@@ -64,7 +64,7 @@ start; 2 a flag is invalid.";
 #[derive(Debug, Args)]
 #[command(version, allow_negative_numbers = true, after_long_help = EXAMPLES)]
 pub struct Bench {
-    /// Server URLs; connections are assigned to them round-robin [default: 127.0.0.1:9121]
+    /// Server URLs; connections are assigned to them round-robin [default: http://127.0.0.1:9121]
     #[arg(value_name = "ENDPOINT", value_parser = value(endpoint))]
     pub endpoints: Vec<String>,
 
