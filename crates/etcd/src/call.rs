@@ -7,23 +7,21 @@
 use std::future::pending;
 use std::pin::pin;
 
-use async_stream::{stream, try_stream};
+use async_stream::stream;
 use bytes::Bytes;
-use futures_util::stream::{Stream, StreamExt, TryStreamExt, empty};
-use prost::Message as _;
-use raftkv_etcd_proto::etcdserverpb::{RangeRequest, RangeResponse};
+use futures_util::stream::{StreamExt, empty};
+use raftkv_etcd_proto::etcdserverpb::RangeRequest;
 use raftkv_front_end::http::body::BufferedBody;
-use raftkv_front_end::http::json;
 use raftkv_front_end::metrics::{Operation, RequestLabel};
 use raftkv_front_end::until_leaderless;
-use raftkv_memory_budget::{Account, Charge};
-use raftkv_store::ListParts;
+use raftkv_memory_budget::Charge;
 use tonic::Status;
 
-use crate::encoding::{Encoding, Message, STREAMED_BYTES_MAX, grpc_prefix};
+use crate::encoding::{Encoding, Message, STREAMED_BYTES_MAX};
 use crate::kv::RangeResult;
+use crate::long_range::{self, LongResponse};
 use crate::subject::subject;
-use crate::{EtcdServices, Messages, Queued, convert, error};
+use crate::{EtcdServices, Messages, Queued, error};
 
 /// A call before its requests are decoded.
 pub struct GrpcCall<'a> {
@@ -94,10 +92,13 @@ impl GrpcCall<'_> {
             RangeResult { first, rest: None } => {
                 self.encoding.encode(&account, &first, false).map(CallResponse::Response)
             }
-            RangeResult { first, rest: Some(rest) } => match self.encoding {
-                Encoding::Grpc => long_grpc_range(first, rest).await,
-                Encoding::Json => long_json_range(first, rest, account).await,
-            },
+            RangeResult { first, rest: Some(rest) } => {
+                let LongResponse { size_bytes, parts } = match self.encoding {
+                    Encoding::Grpc => long_range::grpc(first, rest).await?,
+                    Encoding::Json => long_range::json(first, rest, account).await?,
+                };
+                Ok(CallResponse::Long { size_bytes, parts })
+            }
         }
     }
 
@@ -194,74 +195,5 @@ impl GrpcCall<'_> {
                 }
             }
         }))
-    }
-}
-
-/// Returns the next keys of a range. Only the last part can have `more`, which says that the
-/// request's limit has cut the range short.
-async fn next_part(rest: &mut ListParts) -> Option<Result<RangeResponse, Status>> {
-    let page = rest.next().await?.map_err(error::status);
-    Some(page.map(|page| RangeResponse { more: page.more && rest.is_done(), ..convert::range_response(None, page) }))
-}
-
-/// Returns one gRPC message in parts. This works because concatenated protobuf messages decode as a
-/// single message, with their repeated fields joined. The message starts with its length, so the
-/// range is read twice: first to measure it, and then to send it.
-async fn long_grpc_range(first: RangeResponse, mut rest: ListParts) -> Result<CallResponse, Status> {
-    let mut length = first.encoded_len();
-    let mut measured = rest.preview();
-    while let Some(part) = next_part(&mut measured).await {
-        length += part?.encoded_len();
-    }
-    let length =
-        u32::try_from(length).map_err(|_| Status::resource_exhausted("the response exceeds 4 GiB; set a limit"))?;
-    let prefix = grpc_prefix(length);
-    let parts = Box::pin(try_stream! {
-        yield [&prefix, &first.encode_to_vec()[..]].concat().into();
-        while let Some(part) = next_part(&mut rest).await {
-            let part = part?.encode_to_vec();
-            yield part.into();
-        }
-    });
-    Ok(CallResponse::Long { size_bytes: prefix.len() as u64 + u64::from(length), parts })
-}
-
-/// Returns one JSON object with its length. The range is read twice, first to compute that length.
-/// Without a length, each part would be an HTTP chunk, and some clients mistake a chunk for a whole
-/// message.
-async fn long_json_range(first: RangeResponse, rest: ListParts, account: Account) -> Result<CallResponse, Status> {
-    let measured = json_parts(first.clone(), rest.preview(), account.clone());
-    let size_bytes = measured.try_fold(0, async |bytes, part| Ok(bytes + part.len() as u64)).await?;
-    Ok(CallResponse::Long { size_bytes, parts: json_parts(first, rest, account).boxed() })
-}
-
-/// Returns one JSON object in parts: the header of `first`, a list `kvs` with all keys, `more`, and
-/// the count of `first`. That is etcd's order.
-fn json_parts(
-    first: RangeResponse,
-    mut rest: ListParts,
-    account: Account,
-) -> impl Stream<Item = Result<Bytes, Status>> {
-    try_stream! {
-        let header = serde_json::to_string(&first.header).expect("a message can be written as JSON");
-        yield format!(r#"{{"header":{header},"kvs":["#).into();
-
-        let mut separator = "";
-        let mut more = false;
-        while let Some(part) = next_part(&mut rest).await {
-            let RangeResponse { kvs, more: is_cut_short, .. } = part?;
-            more = is_cut_short;
-            if !kvs.is_empty() {
-                let list = json::encode_json(&account, "", &kvs, "").ok_or_else(error::evicted)?;
-                let without_brackets = &list[1..list.len() - 1];
-                let items = [separator.as_bytes(), without_brackets].concat();
-                separator = ",";
-                // Only `items` may stay in memory while the stream waits for the client.
-                drop((kvs, list));
-                yield items.into();
-            }
-        }
-        let more = if more { r#","more":true"# } else { "" };
-        yield format!(r#"]{more},"count":"{}"}}"#, first.count).into();
     }
 }

@@ -13,6 +13,9 @@ use tonic::{Code, Status};
 use crate::convert::{consistency, delete, key_value, put, query, range_response};
 use crate::{EtcdServices, Messages, error, txn};
 
+/// A range with more keys is long. Its first page is read in vain, so this bounds the waste.
+const FIRST_PAGE_KEYS_MAX: u64 = 1000;
+
 /// The response to a range request. For a long range, `first` has only the header and the count,
 /// and `rest` yields all keys in *parts*: pages that are read one at a time, at the same revision.
 pub struct RangeResult {
@@ -40,7 +43,8 @@ impl EtcdServices {
         }
 
         loop {
-            let Revisioned { header, value: list } = kv.list(query.clone(), consistency).await.map_err(error::of)?;
+            let first_page = Query { limit: query.limit.min(FIRST_PAGE_KEYS_MAX), ..query.clone() };
+            let Revisioned { header, value: list } = kv.list(first_page, consistency).await.map_err(error::of)?;
             let mut page = list.page;
             let is_complete = rest_after(query.clone(), &page).is_none();
             if is_complete {

@@ -9,6 +9,7 @@
 //! convert.rs   messages and store types      maintenance.rs  Status, HashKV, Alarm, …
 //! error.rs     etcd's codes and messages     auth.rs         users and roles
 //! metrics.rs   counts calls as etcd does     subject.rs      the key of a request, for the log
+//!                                            long_range.rs   the parts of a long response
 //! ```
 
 mod auth;
@@ -22,6 +23,7 @@ pub mod grpc;
 mod kv;
 mod lease;
 mod lock;
+mod long_range;
 mod maintenance;
 mod methods;
 mod metrics;

@@ -69,7 +69,7 @@ use self::limits::quota::{self, AlarmCause, Quota};
 use self::long_writes::LongWrites;
 pub use self::operations::backup::{Backup, BackupEncoder};
 pub use self::operations::leases::LeaseStatus;
-pub use self::operations::lists::{ListParts, rest_after};
+pub use self::operations::lists::{ListParts, Part, rest_after};
 pub use self::operations::lock::LockKey;
 use self::operations::members::PeerReports;
 pub use self::operations::members::{ListedMember, Membership};
@@ -90,8 +90,8 @@ pub use crate::command::{
 use crate::settings::{self, QUOTA_BYTES};
 use crate::state::Summary;
 pub use crate::state::{
-    ApplyError, AuthError, Author, Denial, Expiry, HistoryCursor, HistoryQuery, Journal, KeyCount, KeyEntry, KeyValue,
-    Moment, OldestMoment, OpResult, Page, PastChange, Requirement, Revisions, Role, TxnResult, User,
+    ApplyError, AuthError, Author, Denial, EntryRef, Expiry, HistoryCursor, HistoryQuery, Journal, KeyCount, KeyEntry,
+    KeyValue, Moment, OldestMoment, OpResult, Page, PastChange, Requirement, Revisions, Role, TxnResult, User,
 };
 use crate::state_machine::{Claims, Store};
 

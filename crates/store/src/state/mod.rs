@@ -76,6 +76,7 @@ pub use self::map::value::{KeyValue, Revisions};
 use self::map::value::{Value, hash_with};
 pub(crate) use self::observer::Observer;
 pub(crate) use self::queries::list::SavedVersions;
+pub use self::queries::page::EntryRef;
 pub use self::queries::past::{HistoryCursor, HistoryPage, HistoryQuery, Moment, OldestMoment, PastChange};
 pub use self::result::{
     ApplyError, AuthError, CommandResult, Denial, KeyCount, KeyEntry, OpResult, Output, Page, Results, TxnResult,

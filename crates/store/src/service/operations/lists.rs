@@ -9,11 +9,12 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use raftkv_base::rare_paths::Threshold;
 use raftkv_log::Rejection;
+use raftkv_memory_budget::Account;
 
 use crate::command::Query;
 use crate::service::session::Guarded;
 use crate::service::{Caller, Consistency, Error, Failed, Result, Revisioned, Service, Session};
-use crate::state::{Page, Requirement, WorkLimit};
+use crate::state::{EntryRef, KeyEntry, Page, Requirement, WorkLimit};
 use crate::state_machine::{ListAborted, ListCursor, Store};
 
 const PART_KEYS_MAX: Threshold<u64> = Threshold { normal: 1000, tiny: 2 };
@@ -61,44 +62,68 @@ pub struct ListParts {
     rest: Option<Query<'static>>,
 }
 
+/// A part of a list, with its entries in a form that the reader has chosen.
+#[derive(Debug)]
+pub struct Part<T> {
+    /// What the reader has made of the entries.
+    pub entries: T,
+    /// Whether more keys match.
+    pub more: bool,
+    /// The number of keys in the range, if the query asks for it. Only the first part has it.
+    pub count: Option<u64>,
+}
+
 impl ListParts {
-    /// Returns the next part, or `None` after the last one. Only the first part has the count.
+    /// Returns the next part, or `None` after the last one.
     ///
     /// Fails if the caller has lost its access, or if the member has received a snapshot. Also
     /// fails if the old versions that the list has saved for its unread keys exceed the clients'
     /// memory budget.
     pub async fn next(&mut self) -> Option<std::result::Result<Page, Error>> {
-        let rest = self.rest.take()?;
-        let page = self.read(Query { limit: rest.limit.min(PART_KEYS_MAX.get()), ..rest.clone() }).await;
-        if let Ok(page) = &page {
-            self.rest = rest_after(rest, page);
-        }
-        if self.advances_cursor
-            && let Some(rest) = &self.rest
-        {
-            self.cursor.lock().advance(rest.keys.clone());
-        }
-        Some(page)
+        let part = self.next_as(|entries: &mut Vec<KeyEntry>, entry| entries.push(entry.into())).await?;
+        Some(part.map(|Part { entries, more, count }| Page { entries, more, count, ..Page::default() }))
     }
 
-    async fn read(&self, part: Query<'static>) -> std::result::Result<Page, Error> {
+    /// Like [`ListParts::next`], but `add` gets each entry by reference. A reader that only encodes
+    /// or measures the entries saves two allocations per key, which are most of the cost of a list.
+    pub async fn next_as<T: Default + Send + 'static>(
+        &mut self,
+        add: impl Fn(&mut T, EntryRef<'_>) + Send + Sync + 'static,
+    ) -> Option<std::result::Result<Part<T>, Error>> {
+        let query = self.rest.take()?;
         let cursor = self.cursor.clone();
+        let account = self.caller.account.clone();
         let read = move |state: Guarded<'_>, work_limit: &WorkLimit| {
+            let part = Query { limit: query.limit.min(PART_KEYS_MAX.get()), ..query.clone() };
             let state = state.require(Requirement::Read(&part.keys))?;
-            let saved = cursor.lock().saved();
-            Ok(match saved {
-                Ok(saved) => Ok(state.read_part(&part, &saved, PART_BYTES_MAX.get(), work_limit)?),
-                Err(aborted) => Err(aborted),
-            })
+            let saved = cursor.lock().saved().map_err(|aborted| error_of(aborted, &account))?;
+            let mut entries = T::default();
+            let mut taken = 0;
+            let mut last_key = None;
+            let (more, count) = state.read_part(&part, &saved, PART_BYTES_MAX.get(), work_limit, |entry| {
+                add(&mut entries, entry);
+                taken += 1;
+                last_key = Some(entry.key);
+            })?;
+            let rest = last_key.filter(|_| more).and_then(|last_key| query_after(&query, taken, last_key));
+            Ok((Part { entries, more, count }, rest))
         };
         // One part is small, but the whole list is not. So each part queues as a *long* read, which
         // runs on a copy of the state instead of under the store's lock.
-        let page = self.service.session(&self.caller).read_long(read).await?.value;
-        page.map_err(|aborted| match aborted {
-            ListAborted::BudgetFull => Error::NotApplied(Rejection::Busy),
-            ListAborted::TooLarge => Error::OverBudget { max: self.caller.account.budget().large_bytes_max() },
-            ListAborted::Snapshot => Error::NotApplied(Rejection::Behind),
-        })
+        let read = self.service.session(&self.caller).read_long(read).await;
+        Some(read.map_err(Error::from).map(|Revisioned { value: (part, rest), .. }| {
+            self.advance(rest);
+            part
+        }))
+    }
+
+    fn advance(&mut self, rest: Option<Query<'static>>) {
+        if self.advances_cursor
+            && let Some(rest) = &rest
+        {
+            self.cursor.lock().advance(rest.keys.clone());
+        }
+        self.rest = rest;
     }
 
     /// Returns the remaining parts without consuming them, for example to measure them. Drop the
@@ -119,14 +144,24 @@ impl ListParts {
     }
 }
 
+fn error_of(aborted: ListAborted, account: &Account) -> Error {
+    match aborted {
+        ListAborted::BudgetFull => Error::NotApplied(Rejection::Busy),
+        ListAborted::TooLarge => Error::OverBudget { max: account.budget().large_bytes_max() },
+        ListAborted::Snapshot => Error::NotApplied(Rejection::Behind),
+    }
+}
+
 /// Returns the query for the keys after `page`, or `None` if the list is complete.
 pub fn rest_after(query: Query<'static>, page: &Page) -> Option<Query<'static>> {
-    let limit = query.limit - page.entries.len() as u64;
-    if !page.more || limit == 0 {
-        return None;
-    }
-    let last = page.entries.last()?;
-    Some(Query { keys: query.keys.after(&last.key), limit, count: false, ..query })
+    let last = page.entries.last().filter(|_| page.more)?;
+    query_after(&query, page.entries.len() as u64, &last.key)
+}
+
+/// Returns the query that continues after `taken` keys, or `None` if they have reached its limit.
+fn query_after(query: &Query<'static>, taken: u64, last_key: &[u8]) -> Option<Query<'static>> {
+    let limit = query.limit - taken;
+    (limit > 0).then(|| Query { keys: query.keys.after(last_key), limit, count: false, ..query.clone() })
 }
 
 #[cfg(test)]

@@ -13,13 +13,14 @@ use std::iter;
 
 use raftkv_base::rare_paths::count_reached;
 
-use super::range::{Direction, Found, passes_filter};
+use super::page::{EntryRef, Found, take_page};
+use super::range::{Direction, passes_filter};
 use crate::command::{KeyRange, Query};
 use crate::state::cost::WorkLimit;
 use crate::state::history::{Change, Version};
 use crate::state::map::tree::Tree;
 use crate::state::map::value::Value;
-use crate::state::result::{ApplyError, Page};
+use crate::state::result::ApplyError;
 use crate::state::{KEY_OVERHEAD_BYTES, State};
 
 /// The versions that a list still needs, and that the history has dropped. A clone is cheap.
@@ -67,24 +68,30 @@ fn size_bytes(key: &[u8], version: &Value) -> usize {
 impl State {
     /// Like [`State::read`] for a query in key order, whose revision may be compacted. `saved` must
     /// have seen all changes of its keys that the history has dropped since that revision.
-    pub(crate) fn read_part(
-        &self,
-        query: &Query<'_>,
-        saved: &SavedVersions,
+    ///
+    /// It passes the entries to `add`. Returns whether more keys follow, and the count.
+    pub(crate) fn read_part<'s>(
+        &'s self,
+        query: &'s Query<'_>,
+        saved: &'s SavedVersions,
         bytes_max: usize,
-        work_limit: &WorkLimit,
-    ) -> Result<Page, ApplyError> {
-        let Some(revision) = query.revision.filter(|revision| *revision < self.compacted) else {
-            return self.read(query, bytes_max, work_limit);
-        };
+        work_limit: &'s WorkLimit,
+        add: impl FnMut(EntryRef<'s>),
+    ) -> Result<(bool, Option<u64>), ApplyError> {
+        let revision = query.revision.expect("a list has a revision");
+        let is_wanted = |found: &_| passes_filter(query, found);
+        if revision >= self.compacted {
+            let found = self.range_at(&query.keys, revision, work_limit).filter(is_wanted);
+            let more = take_page(found, query, bytes_max, work_limit, add)?;
+            let count = query.count.then(|| self.count_at(&query.keys, revision, work_limit));
+            return Ok((more, count.transpose()?));
+        }
+
         count_reached("store: a list outlasts its revision");
         let range = || self.compacted_range(&query.keys, revision, saved, work_limit);
-        let mut page = Page::default();
-        page.fill(range().filter(|found| passes_filter(query, found)), query, bytes_max, work_limit)?;
-        if query.count {
-            page.count = Some(range().try_fold(0, |count, found| found.map(|_| count + 1))?);
-        }
-        Ok(page)
+        let more = take_page(range().filter(is_wanted), query, bytes_max, work_limit, add)?;
+        let count = query.count.then(|| range().try_fold(0, |count, found| found.map(|_| count + 1)));
+        Ok((more, count.transpose()?))
     }
 
     /// Returns the keys of a range at a compacted revision, in order.

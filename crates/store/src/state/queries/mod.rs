@@ -4,5 +4,6 @@
 //! changed a key.
 
 pub mod list;
+pub mod page;
 pub mod past;
 pub mod range;

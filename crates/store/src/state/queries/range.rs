@@ -9,6 +9,7 @@ use std::cmp::Ordering;
 use bytes::Bytes;
 use raftkv_base::rare_paths::{ReplicatedThreshold, count_reached};
 
+use super::page::{Found, take_page};
 use crate::command::{KeyRange, Order, OrderBy, Query};
 use crate::state::State;
 use crate::state::cost::{Cost, WorkLimit};
@@ -25,9 +26,6 @@ const SEARCH_KEYS: usize = 4;
 
 /// After this many versions of a key, a read also searches forward from its revision.
 const BACKWARD_STEPS: ReplicatedThreshold = ReplicatedThreshold { normal: 16, tiny: 1 };
-
-/// A key and one of its versions.
-pub(super) type Found<'s> = (&'s [u8], Version<'s>);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Direction {
@@ -166,7 +164,12 @@ impl State {
     }
 
     /// Counts the keys of a range at a revision that [`State::check_revision`] accepts.
-    fn count_at(&self, keys: &KeyRange<'_>, revision: u64, work_limit: &WorkLimit) -> Result<u64, ApplyError> {
+    pub(super) fn count_at(
+        &self,
+        keys: &KeyRange<'_>,
+        revision: u64,
+        work_limit: &WorkLimit,
+    ) -> Result<u64, ApplyError> {
         work_limit.visit(SEARCH_KEYS)?;
         let growth = self.history.growth_after(keys, revision.min(self.revision), work_limit)?;
         Ok((self.count(keys).keys as u64).strict_sub_signed(growth))
@@ -239,7 +242,8 @@ impl State {
             if query.keys_only && query.revision.is_none() {
                 page.expiry = self.leases.expiry(found.revisions.lease);
             }
-            let entry = KeyEntry::new(key, found, query.keys_only);
+            let found = if query.keys_only { KeyValue { value: Bytes::new(), ..found } } else { found };
+            let entry = KeyEntry { key: Bytes::copy_from_slice(key), found };
             work_limit.copy(entry.size_bytes())?;
             page.entries = vec![entry];
         }
@@ -265,14 +269,15 @@ impl State {
         if query.limit == 0 {
             page.more = found.next().transpose()?.is_some();
         } else if query.order.by == OrderBy::Key {
-            page.fill(found, query, bytes_max, work_limit)?;
+            page.more = take_page(found, query, bytes_max, work_limit, |entry| page.entries.push(entry.into()))?;
         } else {
             // An upper bound for the entries that fit. The first entry may exceed `bytes_max`.
             let fitting = bytes_max.min(work_limit.bytes_left()) / KeyEntry::OVERHEAD_BYTES + 1;
             // One more key shows whether the page is complete.
             let count = fitting.min(usize::try_from(query.limit).unwrap_or(usize::MAX)) + 1;
             let sorted = first_sorted(found, query.order, count, work_limit)?;
-            page.fill(sorted.into_iter().map(Ok), query, bytes_max, work_limit)?;
+            let sorted = sorted.into_iter().map(Ok);
+            page.more = take_page(sorted, query, bytes_max, work_limit, |entry| page.entries.push(entry.into()))?;
         }
 
         if query.count {
@@ -297,38 +302,6 @@ pub(super) fn passes_filter(query: &Query<'_>, found: &Result<Found<'_>, ApplyEr
     let Ok((_, version)) = found else { return true };
     let (revisions, _) = version.parts().expect("a range has only keys that exist");
     query.created.contains(&revisions.create) && query.modified.contains(&revisions.modify)
-}
-
-impl KeyEntry {
-    fn new(key: &[u8], found: KeyValue, key_only: bool) -> Self {
-        let found = if key_only { KeyValue { value: Bytes::new(), ..found } } else { found };
-        KeyEntry { key: Bytes::copy_from_slice(key), found }
-    }
-}
-
-impl Page {
-    /// Adds entries up to the limits.
-    pub(super) fn fill<'s>(
-        &mut self,
-        found: impl Iterator<Item = Result<Found<'s>, ApplyError>>,
-        query: &Query<'_>,
-        bytes_max: usize,
-        work_limit: &WorkLimit,
-    ) -> Result<(), ApplyError> {
-        let mut bytes = 0;
-        for found in found {
-            let (key, version) = found?;
-            let entry = KeyEntry::new(key, version.read().expect("a range has only keys that exist"), query.keys_only);
-            bytes += entry.size_bytes();
-            if self.entries.len() as u64 >= query.limit || (bytes > bytes_max && !self.entries.is_empty()) {
-                self.more = true;
-                break;
-            }
-            work_limit.copy(entry.size_bytes())?;
-            self.entries.push(entry);
-        }
-        Ok(())
-    }
 }
 
 /// Returns a sorted list that starts with the first `count` keys in this order. It holds at most
