@@ -79,8 +79,13 @@ pub fn settle(core: &mut Core, others: &[u64]) {
 
 /// Returns a new log on an in-memory disk, and its writer.
 pub fn new_log(segment_bytes: u64, reserve_bytes: u64) -> (DurableLog, ManualWriter) {
+    new_log_on(MemoryDisk::new(), segment_bytes, reserve_bytes)
+}
+
+/// Like [`new_log`], on a disk that the test has prepared.
+pub fn new_log_on(disk: MemoryDisk, segment_bytes: u64, reserve_bytes: u64) -> (DurableLog, ManualWriter) {
     let options = wal::Options { dir: "/data/wal".into(), segment_bytes };
-    let (wal, _) = wal::Wal::create(Arc::new(MemoryDisk::new()), &options, &[], 1, Arc::default()).unwrap();
+    let (wal, _) = wal::Wal::create(Arc::new(disk), &options, &[], 1, Arc::default()).unwrap();
     let (sender, events) = mpsc::unbounded_channel();
     let (writer, disk) = ManualWriter::new(wal, move |event| sender.send(event).unwrap());
     (DurableLog::new(writer, events, reserve_bytes), disk)

@@ -17,7 +17,7 @@ use super::retention::{Growth, LogRetention};
 use super::taking::SnapshotAttempt;
 use super::*;
 use crate::core::{MemoryLog, Start, bootstrap};
-use crate::fixtures::{append_write, new_core, new_log, settle};
+use crate::fixtures::{append_write, new_core, new_log, new_log_on, settle};
 
 /// Returns the snapshotter of member `id`, whose last snapshot has this index and size.
 fn new_snapshotter(id: u64, index: u64, file_bytes: u64) -> Snapshotter {
@@ -131,6 +131,25 @@ async fn retained_log_makes_way_if_space_is_short() {
     }
 }
 
+/// The operator has put the WAL on a small volume of its own, and the data directory has plenty of
+/// space. The leader must give up the log for member 3 before that volume is full.
+#[tokio::test]
+async fn retained_log_makes_way_on_a_small_wal_volume() {
+    let members = Members::new(MemberId(1), &meta_at(1), BTreeMap::new(), false);
+    for (volume_bytes, start) in [(2 << 20, 1), (512 << 10, 30)] {
+        let volume = MemoryDisk::new();
+        volume.set_capacity(Some(volume_bytes));
+        let ((wal, _disk), mut core) = (new_log_on(volume, 16 << 10, 100), leader());
+        assert!(!wal.is_full());
+        let disk = DiskSpace { free_bytes: 1 << 40, needed_bytes: 1 << 20, ..DiskSpace::default() };
+        let mut snapshotter = new_snapshotter(1, 30, 0);
+        snapshotter.usage = Arc::new(Usage { state_bytes: (400 << 20).into(), disk: disk.into(), ..Usage::default() });
+        snapshotter.shrink_memory(&mut core, 72);
+        snapshotter.trim_log(&mut core, &members, &without_followers(), &wal, Tick(0));
+        assert_eq!(core.log_start().index, start, "the volume has {volume_bytes} bytes");
+    }
+}
+
 #[tokio::test]
 async fn older_snapshot_makes_way_for_a_received_one() {
     let ((wal, _disk), mut core, disk) = (new_log(16 << 10, 100), leader(), MemoryDisk::new());
@@ -213,6 +232,30 @@ async fn large_snapshots_are_staggered_by_member_id() {
         assert_eq!(next_start(&mut snapshotter, &core, &wal, 0), None, "member {id}");
         snapshotter.local.recovered_bytes += 1;
         assert_eq!(next_start(&mut snapshotter, &core, &wal, 200), Some(200), "member {id}");
+    }
+}
+
+/// The state reports 100 KiB of keys in both cases. If stored results make up the rest of a 50 MiB
+/// snapshot, the next one is just as expensive, so it waits for the log to grow. If the rest was
+/// keys that a client has deleted since, it is cheap.
+#[tokio::test]
+async fn stored_results_make_a_small_state_expensive() {
+    let members = Members::new(MemberId(1), &meta_at(1), BTreeMap::new(), false);
+    for (reported_at_snapshot, next) in [(100 << 10, None), (50 << 20, Some(0))] {
+        let ((wal, _disk), mut core) = (new_log(16 << 10, 100), leader());
+        let mut snapshotter = new_snapshotter(1, 1, 0);
+        let report = |snapshotter: &mut Snapshotter, core: &mut Core, state_bytes: u64| {
+            snapshotter.usage = Arc::new(Usage { state_bytes: state_bytes.into(), ..Usage::default() });
+            snapshotter.trim_log(core, &members, &without_followers(), &wal, Tick(0));
+        };
+        report(&mut snapshotter, &mut core, reported_at_snapshot);
+        snapshotter.local.running = Some(SnapshotAttempt::default());
+        let taken = Taken { position: meta_at(30).position(), size_bytes: 50 << 20 };
+        snapshotter.on_taken(Ok(taken), &core, &wal, Tick(0));
+
+        report(&mut snapshotter, &mut core, 100 << 10);
+        snapshotter.local.count_published(SnapshotPolicy::default().writes);
+        assert_eq!(next_start(&mut snapshotter, &core, &wal, 0), next, "{reported_at_snapshot} bytes");
     }
 }
 

@@ -640,6 +640,28 @@ mod tests {
         assert_eq!(retried.try_recv().unwrap(), Err(Failure::Unknown));
     }
 
+    /// An overloaded member sheds a write at each tick, for two request timeouts. It is healthy as
+    /// long as other writes succeed.
+    #[test]
+    fn shedding_is_a_failure_only_without_any_success() {
+        let mut proposals = follower();
+        let shed = |proposals: &mut Proposals<()>, now| proposals.reject(oneshot::channel().0, Rejection::Busy, now);
+        let timeout = proposals.timeout_ticks();
+        for tick in 0..=timeout {
+            shed(&mut proposals, Tick(tick));
+            assert_eq!(proposals.are_writes_timing_out(Tick(tick)), tick == timeout, "tick {tick}");
+        }
+
+        let _response = write_received_at(&mut proposals, 10, Instant::now(), LATE_DEADLINE);
+        let (_, request) = forward(&mut proposals, Tick(timeout))[0];
+        proposals.committed(request).expect("its client waits");
+        assert!(!proposals.are_writes_timing_out(Tick(timeout)));
+        for tick in timeout + 1..=2 * timeout {
+            shed(&mut proposals, Tick(tick));
+            assert!(proposals.sheds_writes(Tick(tick)) && !proposals.are_writes_timing_out(Tick(tick)), "tick {tick}");
+        }
+    }
+
     /// The first attempt may be in the previous leader's log.
     #[test]
     fn repeated_rejection_closes_only_one_attempt() {

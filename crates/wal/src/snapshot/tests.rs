@@ -347,6 +347,23 @@ fn snapshot_corrupted_by_the_disk_is_not_kept() {
     assert_eq!((snapshots.list().unwrap(), unfinished(&disk)), (Vec::new(), 0));
 }
 
+/// The header and the first blocks are intact, so only a read of the whole file finds the damage.
+#[test]
+fn snapshot_with_a_corrupt_late_block_is_not_kept() {
+    let disk = MemoryDisk::new();
+    let snapshots = open(&disk);
+    write(&snapshots, 5, 1).unwrap();
+    let written = snapshots.write(&meta(9, 1), |out| {
+        out.write_all(&vec![7; 4 * BLOCK_BYTES_MAX.get()])?;
+        let file = Path::new("/data/snap/1.new");
+        disk.flip(file, 8 * (disk.size(file).unwrap().unwrap() - 1));
+        Ok(())
+    });
+    let is_late = |offset| offset > 2 * BLOCK_BYTES_MAX.get() as u64;
+    assert!(matches!(written, Err(Error::Corrupt { offset, .. }) if is_late(offset)), "{written:?}");
+    assert_eq!((snapshots.list().unwrap(), unfinished(&disk)), (vec![position(5, 1)], 0));
+}
+
 #[test]
 fn newest_returns_the_newest_snapshot_in_the_log() {
     let disk = MemoryDisk::new();
