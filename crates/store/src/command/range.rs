@@ -29,7 +29,7 @@ impl KeyRange<'_> {
 
     /// Returns the keys from `start` on that come before `end`, or all from `start` on.
     pub fn between(start: Vec<u8>, end: Option<Vec<u8>>) -> KeyRange<'static> {
-        // Prefer a prefix to an equal span, because the watchers of a prefix are found faster.
+        // Prefer a prefix to an equal span, because it is shorter and reads better in a message.
         match end {
             Some(end) if prefix_end(&start).as_ref() == Some(&end) => KeyRange::Prefix(start.into()),
             end => KeyRange::Span { start: start.into(), end: end.map(Cow::Owned) },
@@ -50,17 +50,6 @@ impl KeyRange<'_> {
     pub fn start(&self) -> &[u8] {
         match self {
             KeyRange::One(start) | KeyRange::Prefix(start) | KeyRange::Span { start, .. } => start,
-        }
-    }
-
-    /// Returns a prefix that all keys of the range share.
-    pub fn common_prefix(&self) -> &[u8] {
-        match self {
-            KeyRange::One(prefix) | KeyRange::Prefix(prefix) => prefix,
-            KeyRange::Span { start, end } => {
-                let pairs = start.iter().zip(end.as_deref().unwrap_or_default());
-                &start[..pairs.take_while(|(one, other)| one == other).count()]
-            }
         }
     }
 

@@ -14,19 +14,18 @@
 //! Changes that are in neither the history nor the backlog form a *gap*. A watcher skips a gap if
 //! the store can prove that the watched keys did not change in it. Otherwise the watcher fails.
 
+mod interests;
+mod interval_tree;
 mod pacer;
 
-use std::cell::LazyCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::future::poll_fn;
-use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
 use raftkv_base::rare_paths::{Threshold, count_reached};
 use raftkv_base::{Preemptible, blocking};
@@ -36,6 +35,7 @@ use raftkv_memory_budget::{Account, Charge};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
+use self::interests::{Interests, Signal, Slowest};
 use self::pacer::Pacer;
 use super::check_timer::CheckTimer;
 use super::{Caller, KeyRange, wait_until};
@@ -119,69 +119,6 @@ pub struct Watchers {
     pacer: Arc<Pacer>,
 }
 
-/// Which watcher waits for which keys.
-#[derive(Debug, Default)]
-struct Interests {
-    /// The next change to dispatch.
-    position: WatchPosition,
-    /// The version of the users and roles when the dispatcher last looked.
-    auth_version: u64,
-    last_id: u64,
-    watchers: BTreeMap<u64, Interest>,
-    /// The IDs of the watchers of single keys.
-    keys: BTreeMap<Vec<u8>, BTreeSet<u64>>,
-    /// The IDs of the watchers of ranges, by the prefix that all keys of the range share. The outer
-    /// key is the prefix's length, so a change needs one lookup for each length in use.
-    prefixes: BTreeMap<usize, BTreeMap<Vec<u8>, BTreeSet<u64>>>,
-}
-
-/// What the dispatcher knows of one watcher.
-#[derive(Debug)]
-struct Interest {
-    keys: KeyRange<'static>,
-    signal: Arc<Signal>,
-}
-
-/// The watcher that is furthest behind.
-#[derive(Clone, Copy)]
-struct Slowest {
-    id: u64,
-    needed_revision: u64,
-}
-
-/// Wakes one watcher.
-#[derive(Debug)]
-struct Signal {
-    /// Set by the dispatcher: the first revision that affects the watcher, and that the watcher may
-    /// not have read. It is 0 if there is no such revision.
-    revision: AtomicU64,
-    waker: Preemptible<AtomicWaker>,
-    /// Set by the watcher: the revision that it reads next, or 0 if it is caught up.
-    reading: AtomicU64,
-    account: Account,
-    /// The token with which the watcher's client has logged in.
-    token: Option<TokenHash>,
-}
-
-impl Signal {
-    /// Returns the oldest revision that the watcher has yet to read.
-    fn needed_revision(&self) -> Option<u64> {
-        let reading = self.reading.load(Ordering::Acquire);
-        if reading != 0 {
-            return Some(reading);
-        }
-        let signaled = self.revision.load(Ordering::Acquire);
-        if signaled != 0 { Some(signaled) } else { None }
-    }
-
-    fn wake(&self, revision: u64) {
-        // Keep an earlier revision that the watcher has not read yet.
-        if self.revision.compare_exchange(0, revision, Ordering::AcqRel, Ordering::Relaxed).is_ok() {
-            self.waker.wake();
-        }
-    }
-}
-
 impl Watchers {
     /// Returns the number of watchers that have been canceled because of the history size limit.
     pub fn canceled(&self) -> u64 {
@@ -196,111 +133,9 @@ impl Watchers {
     /// Wakes the watchers that have logged in with one of `tokens`, so that they check their login.
     pub(super) fn wake_holders_of(&self, tokens: &BTreeSet<TokenHash>) {
         let interests = self.interests.lock();
-        for Interest { signal, .. } in interests.watchers.values() {
+        for signal in interests.watchers.values() {
             if signal.token.is_some_and(|token| tokens.contains(&token)) {
                 signal.wake(interests.position.revision);
-            }
-        }
-    }
-}
-
-impl Interests {
-    /// Adds a watcher. `revision` is the store's newest one.
-    fn add(&mut self, keys: &KeyRange<'static>, revision: u64, signal: Arc<Signal>) -> u64 {
-        if self.watchers.is_empty() {
-            self.position = WatchPosition::start_of(revision + 1);
-        }
-        self.last_id += 1;
-        let id = self.last_id;
-        match keys {
-            KeyRange::One(key) => self.keys.entry(key.to_vec()).or_default().insert(id),
-            KeyRange::Prefix(_) | KeyRange::Span { .. } => {
-                let prefix = keys.common_prefix();
-                self.prefixes.entry(prefix.len()).or_default().entry(prefix.to_vec()).or_default().insert(id)
-            }
-        };
-        self.watchers.insert(id, Interest { keys: keys.clone(), signal });
-        id
-    }
-
-    fn remove(&mut self, id: u64) {
-        fn remove(ids: &mut BTreeMap<Vec<u8>, BTreeSet<u64>>, key: &[u8], id: u64) {
-            if let Some(of_key) = ids.get_mut(key) {
-                of_key.remove(&id);
-                if of_key.is_empty() {
-                    ids.remove(key);
-                }
-            }
-        }
-        let Some(Interest { keys, .. }) = self.watchers.remove(&id) else { return };
-        match keys {
-            KeyRange::One(key) => remove(&mut self.keys, &key, id),
-            KeyRange::Prefix(_) | KeyRange::Span { .. } => {
-                let prefix = keys.common_prefix();
-                if let Some(prefixes) = self.prefixes.get_mut(&prefix.len()) {
-                    remove(prefixes, prefix, id);
-                    if prefixes.is_empty() {
-                        self.prefixes.remove(&prefix.len());
-                    }
-                }
-            }
-        }
-    }
-
-    /// Returns the slowest of the watchers whose next revision is still available.
-    fn slowest(&self, is_available: impl Fn(u64) -> bool) -> Option<Slowest> {
-        let mut slowest: Option<Slowest> = None;
-        for (id, interest) in &self.watchers {
-            let Some(needed_revision) = interest.signal.needed_revision() else { continue };
-            let is_slower = slowest.is_none_or(|slowest| needed_revision < slowest.needed_revision);
-            if is_slower && is_available(needed_revision) {
-                slowest = Some(Slowest { id: *id, needed_revision });
-            }
-        }
-        slowest
-    }
-
-    fn wake_all(&self, revision: u64) {
-        for interest in self.watchers.values() {
-            interest.signal.wake(revision);
-        }
-    }
-
-    /// Wakes the watchers that `changes` concern. Each change is a key with its revision.
-    ///
-    /// Each watcher is given the revision of its first matching change, or an earlier revision, and
-    /// continues reading from there.
-    fn wake(&self, changes: &[(Vec<u8>, u64)]) {
-        let mut visited_prefixes = BTreeSet::new();
-        let changed_keys = LazyCell::new(|| BTreeSet::from_iter(changes.iter().map(|(key, _)| &key[..])));
-        let has_any_change = |keys: &KeyRange<'_>| {
-            let first = changed_keys.range::<[u8], _>((Bound::Included(keys.start()), Bound::Unbounded)).next();
-            first.is_some_and(|key| keys.reaches(key))
-        };
-
-        for (key, revision) in changes {
-            if let Some(ids) = self.keys.get(key) {
-                for id in ids {
-                    self.watchers[id].signal.wake(*revision);
-                }
-            }
-
-            for (len, prefixes) in self.prefixes.range(..=key.len()) {
-                let prefix = &key[..*len];
-                let Some(ids) = prefixes.get(prefix) else { continue };
-                let is_first_visit = visited_prefixes.insert(prefix);
-                if !is_first_visit {
-                    continue;
-                }
-                for id in ids {
-                    // A span covers only a part of its prefix, so it may not contain this key. Each
-                    // prefix is visited only once, so also compare the span with all other changes
-                    // now.
-                    let Interest { keys, signal } = &self.watchers[id];
-                    if keys.contains(key) || has_any_change(keys) {
-                        signal.wake(*revision);
-                    }
-                }
             }
         }
     }
@@ -358,7 +193,7 @@ fn dispatch_some(log: &Handle<Store>, watchers: &Watchers) -> bool {
         count_reached("watch: the dispatcher skips a gap");
         next = WatchPosition::start_of(oldest);
     }
-    interests.wake(&changes);
+    interests.wake(changes);
     interests.position = next;
     !matches!(scan, ScanEnd::CaughtUp | ScanEnd::Loading)
 }
@@ -454,7 +289,7 @@ pub async fn release_backlog(log: &Handle<Store>, watchers: &Watchers) {
         if let Some(any_watcher) = interests.watchers.values().next() {
             let revision = slowest.map_or(dispatched, |slowest| slowest.needed_revision.min(dispatched));
             // Installing a snapshot replaces the backlog with one that keeps nothing.
-            backlog.keep(revision, backlog_bytes_max(&any_watcher.signal.account));
+            backlog.keep(revision, backlog_bytes_max(&any_watcher.account));
             needed = Some(revision);
         }
         let released = backlog.release_before(needed);
@@ -469,7 +304,7 @@ pub async fn release_backlog(log: &Handle<Store>, watchers: &Watchers) {
                 charge = None;
                 charged_id = id;
             }
-            let account = &interests.watchers[&id].signal.account;
+            let account = &interests.watchers[&id].account;
             charge.get_or_insert_with(|| account.charge(0)).resize(backlog.bytes() as usize);
         } else {
             charge = None;
@@ -515,7 +350,7 @@ impl Drop for Watcher {
     fn drop(&mut self) {
         self.caller.account.remove_watcher();
         let mut interests = self.watchers.interests.lock();
-        interests.remove(self.id);
+        interests.remove(&self.keys, self.id);
         report_watchers(&self.log, !interests.watchers.is_empty());
     }
 }
@@ -530,7 +365,7 @@ impl Watcher {
     ) -> Self {
         let account = &caller.account;
         account.add_watcher(keys.start());
-        // The key range is stored three times: once here, and twice in `Interests`.
+        // The key range is stored here, and `Interests` stores its start and its end.
         let _charge = account.charge(WATCHER_BYTES + 3 * size_bytes(&keys) as usize);
         let (backlog, summary) = log.read_stale(|store| (store.backlog.clone(), store.summary()));
         let Summary { revision: newest, explicitly_compacted, .. } = summary;

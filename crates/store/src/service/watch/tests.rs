@@ -137,7 +137,20 @@ async fn change_wakes_watchers_of_its_key_only() {
     assert!(others.iter().all(|watcher| watcher.signal.revision.load(Ordering::Relaxed) == 0));
     drop(others);
     let interests = store.watchers.interests.lock();
-    assert!(interests.keys.is_empty() && interests.prefixes.is_empty());
+    assert!(interests.ranges.is_empty());
+}
+
+/// The dispatcher gets all changes in one batch. Later changes have smaller keys.
+#[test]
+fn batch_wakes_each_watcher_for_its_first_change() {
+    let store = Fixture::new();
+    let watchers =
+        [(90, 100), (0, 3), (0, 90)].map(|(start, end)| store.watch(KeyRange::between(vec![start], Some(vec![end]))));
+    for key in (0..100).rev() {
+        store.append(Command::Put { key: &[key], value: b"v" });
+    }
+    dispatch_some(&store.log, &store.watchers);
+    assert_eq!(watchers.map(|mut watcher| count_events(&mut watcher)), [Ok(10), Ok(3), Ok(90)]);
 }
 
 /// A client resumes its watch of one key after many writes of others, and one large deletion.
