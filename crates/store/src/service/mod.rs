@@ -141,6 +141,7 @@ pub struct Shared {
     /// The keys that are reserved for the next attempt of a script.
     claims: Arc<Claims>,
     poll_writes: operations::lock::PollWrites,
+    lock_queues: operations::lock::Queues,
     logins: Logins,
     /// Whether this member must still enable authentication if the cluster turns out to be new.
     may_bootstrap_auth: AtomicBool,
@@ -194,6 +195,7 @@ impl Service {
             memory: Mutex::default(),
             claims,
             poll_writes: Default::default(),
+            lock_queues: Default::default(),
             logins: Logins::new(auth.logins, auth.hashing_bytes_max),
             may_bootstrap_auth: (auth.enable != EnableAuth::Never).into(),
             is_being_secured: is_being_secured.into(),

@@ -17,6 +17,7 @@
 //! poll only reads, so a client can wait for days without adding to the history.
 
 mod names;
+mod queue;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -27,11 +28,14 @@ use raftkv_log::Rejection;
 use tokio::time::{Instant, sleep, timeout_at};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::command::{Block, Compare, KeyRange, LeaseOption, Op, Operand, Order, OrderBy, Query, Relation};
+use self::queue::Place;
+pub(crate) use self::queue::Queues;
+use crate::command::{Block, Compare, KeyRange, LeaseOption, Op, Operand, Query, Relation};
+use crate::service::session::Guarded;
 use crate::service::{
     Caller, Consistency, Error, Event, Failed, Login, Result, Revisioned, Service, Session, WatchPosition,
 };
-use crate::state::{ApplyError, KeyEntry, OpResult, Requirement, Revisions};
+use crate::state::{ApplyError, KeyEntry, OpResult, Requirement, Revisions, WorkLimit};
 
 /// TTL of the lease that a client gets if it supplies none.
 const DEFAULT_TTL_MILLIS: u64 = 60_000;
@@ -133,8 +137,8 @@ impl Session<'_> {
 
     /// Returns whether a key other than `own_key` holds the lock. Call it after a read barrier.
     async fn is_held_by_other(&self, name: &[u8], own_key: &[u8]) -> Result<bool> {
-        let found = self.range(holder_query(name), Consistency::Stale).await?;
-        Ok(found.map(|list| list.page.entries.iter().any(|holder| holder.key != own_key)))
+        let found = self.find_in_queue(name, Place::Front, Consistency::Stale).await?;
+        Ok(found.map(|holder| holder.is_some_and(|holder| holder.key != own_key)))
     }
 
     /// Returns whether a poll must rewrite its key to keep its place, because the call that created
@@ -153,9 +157,10 @@ impl Session<'_> {
         if revisions.modify == revisions.create {
             return Ok(self.now(false));
         }
-        let is_same_key = |holder: KeyEntry| holder.found.revisions.create == revisions.create;
-        match self.first(Query { revision: Some(revisions.modify), ..holder_query(name) }).await {
-            Ok(holder) => Ok(holder.map(|holder| holder.is_some_and(is_same_key))),
+        let is_same_key = |holder: &KeyEntry| holder.found.revisions.create == revisions.create;
+        let query = Query { revision: Some(revisions.modify), ..holder_query(name) };
+        match self.range(query, Consistency::Linearizable).await {
+            Ok(found) => Ok(found.map(|list| list.page.entries.iter().any(is_same_key))),
             Err(failed) if matches!(failed.error, Error::Apply(ApplyError::Compacted { .. })) => Ok(self.now(false)),
             Err(error) => Err(error),
         }
@@ -191,9 +196,8 @@ impl Session<'_> {
     ) -> Result<Option<LockKey>> {
         let own = waiter.key.clone();
         let own_key = KeyRange::One(own.key.to_vec().into());
-        let order = Order { by: OrderBy::CreateRevision, descending: true };
-        let predecessor_query = Query { created: 0..=own.create_revision - 1, order, ..holder_query(name) };
-        while let Revisioned { header, value: Some(previous) } = self.first(predecessor_query.clone()).await? {
+        let predecessor = || self.find_in_queue(name, Place::Before(own.create_revision), Consistency::Linearizable);
+        while let Revisioned { header, value: Some(previous) } = predecessor().await? {
             let key = KeyRange::One(previous.key.to_vec().into());
             let deleted =
                 self.wait_for_event(key, header.revision, Requirement::Write(&own_key), |event| event.after.is_none());
@@ -246,32 +250,41 @@ impl Session<'_> {
 
     /// Returns the key that holds the lock `name`, or `None` if the lock is free.
     pub async fn holder(&self, name: &[u8]) -> Result<Option<KeyEntry>> {
-        self.first(holder_query(name)).await
+        self.find_in_queue(name, Place::Front, Consistency::Linearizable).await
     }
 
     /// Returns the key that holds the lock `name`, if it is not a regular queue key of the form
     /// `name/<lease ID>`. Such a key may block the lock forever. The read may be stale.
     pub async fn foreign_holder(&self, name: &[u8]) -> Result<Option<KeyEntry>> {
         let is_foreign = |holder: &KeyEntry| holder.key != queue_key(name, holder.found.revisions.lease);
-        let found = self.range(holder_query(name), Consistency::Stale).await?;
-        Ok(found.map(|list| list.page.entries.into_iter().find(is_foreign)))
+        let found = self.find_in_queue(name, Place::Front, Consistency::Stale).await?;
+        Ok(found.map(|holder| holder.filter(is_foreign)))
     }
 
     /// Waits until the lock has a holder other than `known`, or the holder has written its key.
     pub async fn next_holder(&self, name: &[u8], known: Option<&KeyEntry>) -> Result<KeyEntry> {
+        let queue = queue_keys(name);
         loop {
             let Revisioned { header, value } = self.holder(name).await?;
-            if let Some(value) = value
-                && Some(&value) != known
-            {
-                return Ok(Revisioned { header, value });
-            }
-            self.wait_for_event(holder_query(name).keys, header.revision, Requirement::User, |_| true).await?;
+            let keys = match value {
+                Some(value) if Some(&value) != known => return Ok(Revisioned { header, value }),
+                // A new key joins behind the holder, so only a change of the holder's key matters.
+                Some(holder) => KeyRange::One(holder.key.to_vec().into()),
+                None => queue.clone(),
+            };
+            self.wait_for_event(keys, header.revision, Requirement::Read(&queue), |_| true).await?;
         }
     }
 
-    async fn first(&self, query: Query<'static>) -> Result<Option<KeyEntry>> {
-        Ok(self.range(query, Consistency::Linearizable).await?.map(|list| list.page.entries.into_iter().next()))
+    /// Returns the key at a place in the queue of the lock `name`.
+    async fn find_in_queue(&self, name: &[u8], place: Place, consistency: Consistency) -> Result<Option<KeyEntry>> {
+        self.wait_for(consistency).await?;
+        let (service, queue) = (self.service.clone(), queue_keys(name));
+        self.read(move |state: Guarded<'_>, work_limit: &WorkLimit| {
+            let state = state.require(Requirement::Read(&queue))?;
+            Ok(service.lock_queues.find(state, &queue, place, work_limit)?)
+        })
+        .await
     }
 
     /// Waits for a matching event after `revision`, or until a compaction may have hidden one.
@@ -404,10 +417,14 @@ fn queue_key(name: &[u8], lease: u64) -> Bytes {
     [name, suffix.as_bytes()].concat().into()
 }
 
+/// Returns the range of all keys in the queue of a lock.
+fn queue_keys(name: &[u8]) -> KeyRange<'static> {
+    KeyRange::Prefix([name, b"/"].concat().into())
+}
+
 /// Returns the query for the oldest key in the queue of a lock.
 fn holder_query(name: &[u8]) -> Query<'static> {
-    let order = Order { by: OrderBy::CreateRevision, descending: false };
-    Query { limit: 1, order, ..Query::new(KeyRange::Prefix([name, b"/"].concat().into())) }
+    Place::Front.query(queue_keys(name))
 }
 
 fn equals<'a>(key: &'a [u8], operand: Operand<'a>) -> Compare<'a> {

@@ -1,5 +1,6 @@
 //! Tests calls that wait, repeat, overlap and are abandoned.
 
+use std::cell::Cell;
 use std::pin::pin;
 
 use futures_util::FutureExt;
@@ -7,6 +8,7 @@ use raftkv_channels::{Request, respond};
 use tokio::time::timeout;
 
 use super::*;
+use crate::state::STEPS;
 use crate::testing::{Member, caller};
 
 const WAIT: Duration = Duration::from_secs(5);
@@ -249,4 +251,76 @@ async fn poll_that_loses_its_leader_is_unknown() {
         request => member.commit(request),
     };
     assert_eq!(member.serve(client, log).await, Error::Unknown);
+}
+
+/// Returns the steps of the store while a client joins a queue of `len` keys and gives up, and
+/// while the lock then passes to a waiting client.
+async fn steps_beside_queue(len: u32) -> [usize; 2] {
+    let mut member = Member::start();
+    let (service, caller) = (member.service.clone(), caller());
+    let session = service.session(&caller);
+    let lock = || session.lock(b"job", 0, Bytes::new());
+    let clients = async {
+        let first = lock().await.unwrap().value;
+        let mut second = pin!(lock());
+        assert!(timeout(WAIT, &mut second).await.is_err());
+        for number in 0..len {
+            session.put(format!("job/waiter-{number}").as_bytes(), b"").await.unwrap();
+        }
+        assert_eq!(session.holder(b"job").await.unwrap().value.unwrap().key, first.key);
+
+        STEPS.set(0);
+        assert!(timeout(WAIT, lock()).await.is_err());
+        sleep(WAIT).await;
+        let waiting = STEPS.replace(0);
+        session.unlock(&first.key, None).await.unwrap();
+        second.await.unwrap();
+        [waiting, STEPS.get()]
+    };
+    member.serve(clients, Member::commit).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn longer_queue_adds_no_work() {
+    let (short, long) = (steps_beside_queue(100).await, steps_beside_queue(1000).await);
+    assert!(long[0] < short[0] + 50 && long[1] < short[1] + 50, "{short:?} steps, and then {long:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn observer_sleeps_while_candidates_join() {
+    let mut member = Member::start();
+    let (service, caller) = (member.service.clone(), caller());
+    let session = service.session(&caller);
+    let barriers = Cell::new(0);
+    let clients = async {
+        // Returns the next leader after `change`, which must be the first change that is observed.
+        let observe = async |known: Option<&KeyEntry>, change: Op<'static>| {
+            let mut next = pin!(session.next_holder(b"job", known));
+            assert!(timeout(WAIT, &mut next).await.is_err());
+            if known.is_some() {
+                barriers.set(0);
+                session.put(b"job/a", b"").await.unwrap();
+                assert!(timeout(WAIT, &mut next).await.is_err());
+                assert_eq!(barriers.get(), 0, "the observer does not read the queue");
+            }
+            session.transact(vec![Block { then: vec![change], ..Block::default() }], None).await.unwrap();
+            timeout(WAIT, next).await.expect("the change wakes the observer").unwrap().value
+        };
+        let put = |value: &'static [u8]| Op::Put {
+            key: b"job/b".into(),
+            value: Some(value.into()),
+            lease: LeaseOption::None,
+            prev: false,
+        };
+        let elected = observe(None, put(b"1")).await;
+        let proclaimed = observe(Some(&elected), put(b"2")).await;
+        assert_eq!([&elected.found.value, &proclaimed.found.value], ["1", "2"]);
+        let resignation = Op::Delete { keys: KeyRange::One(b"job/b".into()), prev: false };
+        assert_eq!(observe(Some(&proclaimed), resignation).await.key, "job/a");
+    };
+    let log = |member: &Member, request| {
+        barriers.set(barriers.get() + usize::from(matches!(request, Request::Read { .. })));
+        member.commit(request);
+    };
+    member.serve(clients, log).await;
 }
