@@ -14,10 +14,11 @@ CLIENT_SECONDS_MAX = 1200
 
 
 @functools.cache
-def build_go(name):
-    """Builds a program of benches/compare. Returns its path."""
-    program = HOME.resolve() / name
-    subprocess.run(["go", "build", "-C", f"benches/compare/{name}", "-o", str(program), "."], check=True)
+def build_go(name, tool=None):
+    """Builds a program of benches/compare, or a tool of etcd that its go.mod lists. Returns its path."""
+    program = HOME.resolve() / (tool or name)
+    package = f"go.etcd.io/etcd/{tool}/v3" if tool else "."
+    subprocess.run(["go", "build", "-C", f"benches/compare/{name}", "-o", str(program), package], check=True)
     return str(program)
 
 

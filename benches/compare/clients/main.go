@@ -2,6 +2,7 @@
 //
 //	clients [FLAGS] LOAD ENDPOINT...        see `loads`; each endpoint gets one etcd client
 //	clients [FLAGS] redis ADDRESS KIND...   see `redisRequest`
+//	clients [FLAGS] calls ADDRESS           see `order`
 //	clients [FLAGS] links LISTEN=TARGET...  delays the traffic between members
 //	clients [FLAGS] exec COMMAND...         runs a member whose syncs a fault can delay
 package main
@@ -86,6 +87,10 @@ func main() {
 		execWithSlowSyncs(flag.Args()[1:])
 	case "delay-syncs":
 		delaySyncs()
+	}
+	if flag.Arg(0) == "calls" && flag.NArg() == 2 {
+		serveOrders(flag.Arg(1))
+		return
 	}
 	if flag.Arg(0) == "redis" && flag.NArg() > 2 {
 		check(json.NewEncoder(os.Stdout).Encode(redisMix(flag.Arg(1), flag.Args()[2:])))

@@ -8,14 +8,13 @@ from . import (
     availability,
     catch_up,
     disk,
-    files,
     kubernetes,
     large_store,
+    operations,
     overhead,
     peer_bytes,
     reads_and_writes,
     redis,
-    redis_cost,
     saturation,
     slow_faults,
 )
@@ -35,7 +34,7 @@ PUBLISHED = {
     "distance": kubernetes.distance,
     "kubernetes": kubernetes.kubernetes,
     "redis": redis.redis_mixes,
-    "redis-cost": redis_cost.redis_cost,
+    "operations": operations.operations,
     "memory": large_store.memory,
     "failover": availability.failover,
     "start": availability.start,
@@ -50,7 +49,6 @@ PUBLISHED = {
 }
 # These only print their results.
 ON_REQUEST = {
-    "files": files.push_and_watch,
     "growth": large_store.growth,
     "light": overhead.light,
     "overload": availability.overload,

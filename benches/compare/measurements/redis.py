@@ -23,8 +23,8 @@ REDIS_PORT_OFFSET = 20
 class RaftkvRedis(Raftkv):
     """raftkv with Redis clients."""
 
-    def __init__(self, binary, count):
-        super().__init__(binary, count)
+    def __init__(self, binary, count, node_prefix=Raftkv.name):
+        super().__init__(binary, count, node_prefix)
         for node in self.nodes:
             node.command += ["--listen-redis", f"127.0.0.1:{node.port + REDIS_PORT_OFFSET}"]
 
@@ -37,11 +37,11 @@ class Redis(Cluster):
 
     name = program = "Redis"
 
-    def __init__(self, binary):
+    def __init__(self, binary, node_name="redis"):
         if not binary:
             raise Failed("redis-server is not in PATH: install Redis")
         port = free_port_block()
-        node = Node("redis", port, [binary, "--bind", "127.0.0.1", "--port", str(port), "--save", ""])
+        node = Node(node_name, port, [binary, "--bind", "127.0.0.1", "--port", str(port), "--save", ""])
         node.command += ["--appendonly", "yes", "--appendfsync", "always", "--dir", str(node.dir)]
         super().__init__([node])
 
