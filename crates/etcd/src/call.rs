@@ -93,10 +93,7 @@ impl GrpcCall<'_> {
                 self.encoding.encode(&account, &first, false).map(CallResponse::Response)
             }
             RangeResult { first, rest: Some(rest) } => {
-                let LongResponse { size_bytes, parts } = match self.encoding {
-                    Encoding::Grpc => long_range::grpc(first, rest).await?,
-                    Encoding::Json => long_range::json(first, rest, account).await?,
-                };
+                let LongResponse { size_bytes, parts } = long_range::encode(self.encoding, first, rest).await?;
                 Ok(CallResponse::Long { size_bytes, parts })
             }
         }
