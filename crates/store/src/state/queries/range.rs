@@ -4,13 +4,12 @@
 //! The key map has only the newest version of each key. A read at an older revision starts there,
 //! or at the key's deletion, and follows the key's changes back through the history.
 
-use std::cmp::Ordering;
-
 use bytes::Bytes;
 use raftkv_base::rare_paths::{ReplicatedThreshold, count_reached};
 
 use super::page::{Found, take_page};
-use crate::command::{KeyRange, Order, OrderBy, Query};
+use super::sorted::first_sorted;
+use crate::command::{KeyRange, OrderBy, Query};
 use crate::state::State;
 use crate::state::cost::{Cost, WorkLimit};
 use crate::state::history::Version;
@@ -276,7 +275,8 @@ impl State {
             // One more key shows whether the page is complete.
             let count = fitting.min(usize::try_from(query.limit).unwrap_or(usize::MAX)) + 1;
             let sorted = first_sorted(found, query.order, count, work_limit)?;
-            let sorted = sorted.into_iter().map(Ok);
+            work_limit.visit(SEARCH_KEYS * sorted.len().min(count))?;
+            let sorted = sorted.map(Ok);
             page.more = take_page(sorted, query, bytes_max, work_limit, |entry| page.entries.push(entry.into()))?;
         }
 
@@ -302,51 +302,6 @@ pub(super) fn passes_filter(query: &Query<'_>, found: &Result<Found<'_>, ApplyEr
     let Ok((_, version)) = found else { return true };
     let (revisions, _) = version.parts().expect("a range has only keys that exist");
     query.created.contains(&revisions.create) && query.modified.contains(&revisions.modify)
-}
-
-/// Returns a sorted list that starts with the first `count` keys in this order. It holds at most
-/// twice as many keys in memory, however long the range is.
-fn first_sorted<'s>(
-    found: impl Iterator<Item = Result<Found<'s>, ApplyError>>,
-    order: Order,
-    count: usize,
-    work_limit: &WorkLimit,
-) -> Result<Vec<Found<'s>>, ApplyError> {
-    let mut first = Vec::new();
-    // The earliest dropped key in this order. Keys after it cannot be among the first `count`.
-    let mut first_dropped = None;
-    for found in found {
-        let (key, version) = found?;
-        if order.by == OrderBy::Value {
-            work_limit.scan(version.parts().map_or(0, |(_, value)| value.len()))?;
-        }
-        if first_dropped.as_ref().is_some_and(|dropped| compare(order, dropped, &(key, version)).is_lt()) {
-            continue;
-        }
-        first.push((key, version));
-        if first.len() == 2 * count {
-            count_reached("store: a sorted read drops keys early");
-            first.select_nth_unstable_by(count, |one, other| compare(order, one, other));
-            first_dropped = first.drain(count..).next();
-        }
-    }
-    work_limit.visit(SEARCH_KEYS * first.len().min(count))?;
-    first.sort_unstable_by(|one, other| compare(order, one, other));
-    Ok(first)
-}
-
-fn compare(order: Order, (key, one): &Found<'_>, (other_key, other): &Found<'_>) -> Ordering {
-    let (one, value) = one.parts().expect("a range has only keys that exist");
-    let (other, other_value) = other.parts().expect("a range has only keys that exist");
-    let ordering = match order.by {
-        OrderBy::Key => (*key).cmp(other_key),
-        OrderBy::Value => value.cmp(other_value),
-        OrderBy::CreateRevision => one.create.cmp(&other.create),
-        OrderBy::ModRevision => one.modify.cmp(&other.modify),
-        OrderBy::Version => one.version.cmp(&other.version),
-    };
-    let ordering = if order.descending { ordering.reverse() } else { ordering };
-    ordering.then_with(|| key.cmp(other_key))
 }
 
 #[cfg(test)]
