@@ -25,7 +25,7 @@ pub use self::auth::{
     Access, AuthChange, Bounds, Identity, NAME_BYTES_MAX, PASSWORD_BYTES_MAX, PasswordHash, Proof, ROOT, TokenHash,
     is_valid_name,
 };
-pub(crate) use self::codec::{append_compact, from_bytes, hash, size_bytes, take_compact, to_bytes};
+pub(crate) use self::codec::{append, append_compact, from_bytes, hash, size_bytes, take_compact, to_bytes};
 pub use self::envelope::{DecodeError, Envelope};
 pub use self::format::{FORMAT, OPEN_LEASES_FORMAT, TTL_FORMAT};
 pub use self::journal::{JournalChange, JournalPosition};

@@ -19,6 +19,11 @@ pub fn to_bytes(value: &impl Serialize) -> Bytes {
     options().serialize(value).expect(INFALLIBLE).into()
 }
 
+/// Appends what [`to_bytes`] returns.
+pub fn append(out: &mut Vec<u8>, value: &impl Serialize) {
+    options().serialize_into(out, value).expect(INFALLIBLE);
+}
+
 /// Decodes the output of [`to_bytes`]. Returns `None` unless `bytes` are exactly one valid value.
 #[inline]
 pub fn from_bytes<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {

@@ -10,7 +10,7 @@ use raftkv_log::ClusterId;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::writes::check_key;
-use crate::command::to_bytes;
+use crate::command::append;
 use crate::service::session::{Guarded, attach_to_result};
 use crate::service::{
     Consistency, Error, Failed, KeyRange, Query, Result, Revisioned, Session, WatchPosition, Watcher,
@@ -70,9 +70,13 @@ impl Session<'_> {
             let revision = revision.unwrap_or(state.revision());
             state.check_revision(revision)?;
             let mut hash: u64 = 1;
+            let mut encoded = Vec::new();
             for found in state.range_at(&KeyRange::ALL, revision, work_limit) {
                 let (key, version) = found?;
-                hash = hash.rotate_left(1) ^ xxh3_64(&to_bytes(&(key, version.read())));
+                let found = version.parts().map(|(revisions, value)| (serde_bytes::Bytes::new(value), revisions));
+                encoded.clear();
+                append(&mut encoded, &(serde_bytes::Bytes::new(key), found));
+                hash = hash.rotate_left(1) ^ xxh3_64(&encoded);
             }
             Ok(hash)
         })
@@ -166,5 +170,24 @@ impl Session<'_> {
     pub async fn check_cluster_id(&self, cluster_id: ClusterId) -> Result<()> {
         let own = self.service.cluster_id().await?;
         if own == cluster_id { Ok(self.now(())) } else { Err(Error::AnotherCluster.into()) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use xxhash_rust::xxh3::xxh3_64;
+
+    use crate::command::{Command, to_bytes};
+    use crate::testing::Member;
+    use crate::{KeyValue, Revisions};
+
+    /// An operator compares the hashes of members with different versions during an upgrade.
+    #[tokio::test]
+    async fn hash_covers_the_encoded_key_and_value() {
+        let member = Member::start();
+        member.apply(member.service.position().index + 1, Command::Put { key: b"key", value: b"value" }.into());
+        let found = KeyValue { value: "value".into(), revisions: Revisions::first(2) };
+        let expected = 2 ^ xxh3_64(&to_bytes(&(&b"key"[..], Some(found))));
+        assert_eq!(member.session().hash(None).await.unwrap().value, expected);
     }
 }
