@@ -256,6 +256,11 @@ impl Chunk {
 
     /// Returns the change of `key` at this revision.
     pub(super) fn find(&self, revision: u64, key: &[u8]) -> Option<Change<'_>> {
+        // Most revisions have one change. Guessing its position saves two binary searches.
+        let guess = usize::try_from(revision.checked_sub(self.first)?).ok()?;
+        if self.starts.get(guess).is_some_and(|start| start.revision as usize == guess) && self.key(guess) == key {
+            return Some(self.nth(guess));
+        }
         let mut from = self.position(revision);
         let mut to = self.position(revision + 1);
         while from < to {

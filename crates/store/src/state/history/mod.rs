@@ -238,7 +238,8 @@ impl History {
 
     /// Returns the change of `key` at this revision.
     pub fn find(&self, revision: u64, key: &[u8]) -> Option<Change<'_>> {
-        self.chunks_from(revision).next()?.find(revision, key)
+        let older = self.older.first_from(&revision.to_be_bytes()).map(|(_, chunk)| chunk);
+        older.or(self.newest.as_ref())?.find(revision, key)
     }
 
     /// Returns a [shared](Version::Shared) value of the change of `key` at this revision. The

@@ -36,16 +36,15 @@ impl Key {
         Key(Storage::Inline(len as u8, inline))
     }
 
-    /// Compares the key with the `wanted` one. Most comparisons of short keys are decided by two
-    /// numbers, which is several times faster than a call to `memcmp`.
+    /// Compares the key with the `wanted` one. If they differ in their first 22 bytes, numbers
+    /// decide, which is several times faster than a call to `memcmp`.
     #[inline]
     pub fn cmp_with(&self, wanted: SearchKey<'_>) -> Ordering {
         let padded = match &self.0 {
-            Storage::Inline(_, bytes) => &bytes[..],
-            Storage::Allocated(bytes) => bytes,
+            Storage::Inline(_, bytes) => bytes,
+            Storage::Allocated(bytes) => bytes.first_chunk().expect("a shorter key is inline"),
         };
-        let head = u128::from_be_bytes(*padded.first_chunk().expect("a key takes at least 22 bytes"));
-        head.cmp(&wanted.head).then_with(|| self[..].cmp(wanted.bytes))
+        Head::of(padded).cmp(&wanted.head).then_with(|| self[..].cmp(wanted.bytes))
     }
 
     /// Returns whether the key has an allocation that no clone shares.
@@ -54,24 +53,40 @@ impl Key {
     }
 }
 
+/// The first 22 bytes of a key, padded with zeros, as two big-endian numbers that overlap.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Head(u128, u64);
+
+impl Head {
+    #[inline]
+    fn of(padded: &[u8; INLINE_BYTES_MAX]) -> Self {
+        let first = padded.first_chunk().expect("22 bytes begin with 16");
+        let last = padded.last_chunk().expect("22 bytes end with 8");
+        Head(u128::from_be_bytes(*first), u64::from_be_bytes(*last))
+    }
+}
+
 /// A key that is prepared for many comparisons.
 #[derive(Debug, Clone, Copy)]
 pub struct SearchKey<'k> {
-    /// The first 16 bytes as a big-endian number, padded with zeros.
-    head: u128,
+    head: Head,
     bytes: &'k [u8],
 }
 
 impl<'k> SearchKey<'k> {
     #[inline]
     pub fn new(bytes: &'k [u8]) -> Self {
-        let padded = || {
-            let mut head = [0; 16];
-            head[..bytes.len()].copy_from_slice(bytes);
-            head
-        };
-        SearchKey { head: u128::from_be_bytes(bytes.first_chunk().copied().unwrap_or_else(padded)), bytes }
+        let head = bytes.first_chunk().map_or_else(|| Head::of(&padded(bytes)), Head::of);
+        SearchKey { head, bytes }
     }
+}
+
+/// Pads a short key with zeros.
+#[inline]
+fn padded(bytes: &[u8]) -> [u8; INLINE_BYTES_MAX] {
+    let mut padded = [0; INLINE_BYTES_MAX];
+    padded[..bytes.len()].copy_from_slice(bytes);
+    padded
 }
 
 impl From<&[u8]> for Key {
@@ -79,9 +94,7 @@ impl From<&[u8]> for Key {
         if bytes.len() > INLINE_BYTES_MAX {
             return Key(Storage::Allocated(bytes.into()));
         }
-        let mut inline = [0; INLINE_BYTES_MAX];
-        inline[..bytes.len()].copy_from_slice(bytes);
-        Key(Storage::Inline(bytes.len() as u8, inline))
+        Key(Storage::Inline(bytes.len() as u8, padded(bytes)))
     }
 }
 
@@ -125,7 +138,7 @@ mod tests {
     #[test]
     fn keys_are_ordered_by_their_bytes() {
         let bytes = |len: usize| [vec![0; len], vec![255; len], [vec![7; len], vec![0]].concat()];
-        let all: Vec<Vec<u8>> = [0, 1, 15, 16, 21, 22, 23, 100].into_iter().flat_map(bytes).collect();
+        let all: Vec<Vec<u8>> = [0, 1, 15, 16, 17, 20, 21, 22, 23, 100].into_iter().flat_map(bytes).collect();
         for (one, other) in all.iter().flat_map(|one| all.iter().map(move |other| (one, other))) {
             let key = Key::from(&one[..]);
             let clone = Key::from(&one[..]).clone();

@@ -139,6 +139,21 @@ impl<V, S: SubtreeSummary<V>> Tree<V, S> {
         node.value(key)
     }
 
+    /// Returns the first entry of [`Tree::range`], usually without allocating an iterator.
+    pub fn first_from(&self, start: &[u8]) -> Option<&(Key, V)> {
+        count_step();
+        let mut node = &self.root;
+        loop {
+            match &node.slots {
+                Slots::Inner(inner) => node = &inner[child(inner, start)].1,
+                Slots::Leaf(leaf) => {
+                    let in_leaf = leaf.get(find(leaf, start).unwrap_or_else(|i| i));
+                    return in_leaf.or_else(|| self.range(start).next());
+                }
+            }
+        }
+    }
+
     /// Returns the number and the summary of the entries before `end`, or of all entries.
     pub fn count_before(&self, end: Option<&[u8]>) -> (usize, S) {
         count_step();

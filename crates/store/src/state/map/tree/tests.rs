@@ -125,6 +125,7 @@ fn check_random_runs(cases: u32) {
                 let position = plain.range(..start).count();
                 prop_assert_eq!(tree.count_before(Some(&bytes(start))), (position, Count(counted().count())));
                 prop_assert_eq!(tree.nth(position), tree.range(&bytes(start)).next());
+                prop_assert_eq!(tree.nth(position), tree.first_from(&bytes(start)));
             }
         }
     });
