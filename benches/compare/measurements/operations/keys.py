@@ -7,6 +7,7 @@ from typing import Any
 
 from support.members import HOST
 
+from ...servers import Etcd
 from .calls import KEY_FIELD, VALUE, Call, b64, get, grpc, http, idempotent, key, put, under
 from .session import Session
 from .table import Request, Row, Scenario, Step, nothing, requests, shared
@@ -105,6 +106,9 @@ def restart(s: Session) -> None:
     """Kills the server, and measures from its start until it is ready."""
     s.bench.generator.fill(s.server, s.size, len(VALUE))
     s.server.wait_idle()
+    if isinstance(s.server, Etcd):
+        # A lone etcd waits up to a second before it elects itself, unlike a member that rejoins a cluster.
+        s.node.command += ["--heartbeat-interval=2", "--election-timeout=10"]
     cpu, wall = 0.0, 0.0
     for _ in range(RESTARTS):
         s.close()
