@@ -185,7 +185,7 @@ mod tests {
     #[tokio::test]
     async fn hash_covers_the_encoded_key_and_value() {
         let member = Member::start();
-        member.apply(member.service.position().index + 1, Command::Put { key: b"key", value: b"value" }.into());
+        member.apply(member.service.position().index + 1, Command::Put { key: b"key", value: b"value" });
         let found = KeyValue { value: "value".into(), revisions: Revisions::first(2) };
         let expected = 2 ^ xxh3_64(&to_bytes(&(&b"key"[..], Some(found))));
         assert_eq!(member.session().hash(None).await.unwrap().value, expected);

@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 use proptest::prelude::*;
 
 use super::*;
+use crate::command::Order;
 use crate::command::{Block, Command, LeaseOption, Op};
 use crate::state::map::steps::STEPS;
 
