@@ -245,11 +245,11 @@ impl Reads {
         self.awaited = 0;
     }
 
-    /// Retries the open request on the next tick, because the request or its response may have been
-    /// lost. An immediate retry could be reported as lost again, which would cause a busy loop.
-    pub fn messages_lost(&mut self, now: Tick) {
+    /// Retries the open request by the tick `retry_at`, because the request or its response may have
+    /// been lost.
+    pub fn messages_lost(&mut self, retry_at: Tick) {
         if let Some(sent) = &mut self.sent {
-            sent.lost_at = sent.lost_at.min(now + 1);
+            sent.lost_at = sent.lost_at.min(retry_at);
         }
     }
 

@@ -38,6 +38,13 @@ pub struct Requests<A> {
     leader_requests: LeaderRequests,
 }
 
+/// What has happened to a stream to or from the leader.
+#[derive(Clone, Copy)]
+pub enum StreamChange {
+    Opened,
+    Broken,
+}
+
 impl<A> Requests<A> {
     pub fn new(
         settings: &Settings,
@@ -187,9 +194,16 @@ impl<A> Requests<A> {
 
     /// Retries the requests to the leader, because the requests or their responses may have been
     /// lost.
-    pub fn messages_lost(&mut self, now: Tick) {
+    ///
+    /// After a break, reads wait for the next tick. An immediate retry could be reported as lost
+    /// again, which would cause a busy loop. A stream that has just opened can carry the retry now.
+    /// This matters at each restart, because the leader's stream usually opens first.
+    pub fn messages_lost(&mut self, stream: StreamChange, now: Tick) {
         self.proposals.retry_forwards(now);
-        self.reads.messages_lost(now);
+        self.reads.messages_lost(match stream {
+            StreamChange::Opened => now,
+            StreamChange::Broken => now + 1,
+        });
     }
 
     /// Retries the pending requests after a change of leader.

@@ -26,6 +26,7 @@ use crate::formats::forward::Forward;
 use crate::integrity::Loss;
 use crate::network::handshakes::Handshakes;
 use crate::network::validate::{ValidationError, validate};
+use crate::requests::StreamChange;
 use crate::snapshots::Received;
 use crate::writes::queue::ForwardedBatch;
 use crate::{Node, Stopped};
@@ -99,7 +100,7 @@ impl<A: Send + 'static> Node<A> {
             PeerEvent::Accepted { peer, leader } => {
                 self.members.vote_guard.accepted(peer);
                 self.network.table.note_accepted(peer, leader);
-                self.on_messages_lost(peer);
+                self.on_messages_lost(peer, StreamChange::Opened);
                 self.handshakes().write_directory_ids();
                 for request in self.members.release_votes() {
                     self.on_message(request, None)?;
@@ -108,7 +109,7 @@ impl<A: Send + 'static> Node<A> {
             }
             PeerEvent::StreamOpened { peer } => {
                 self.network.table.note_attached(peer);
-                self.on_messages_lost(peer);
+                self.on_messages_lost(peer, StreamChange::Opened);
                 // Send heartbeats now, because the peer's response resumes replication to that
                 // peer. Otherwise replication would wait for the next tick.
                 self.core.send_heartbeats();
@@ -117,7 +118,7 @@ impl<A: Send + 'static> Node<A> {
             PeerEvent::Unreachable { peer } => {
                 self.network.table.note_unreachable(peer);
                 self.core.report_unreachable(peer);
-                self.on_messages_lost(peer);
+                self.on_messages_lost(peer, StreamChange::Broken);
             }
             PeerEvent::ConnectionRefused { peer } => {
                 self.network.table.note_refused(peer);
@@ -144,9 +145,9 @@ impl<A: Send + 'static> Node<A> {
     /// Retries the requests to the leader after a stream to or from the leader has broken or
     /// opened. The transport drops messages while there is no stream, so requests may have been
     /// lost.
-    fn on_messages_lost(&mut self, peer: MemberId) {
+    fn on_messages_lost(&mut self, peer: MemberId, stream: StreamChange) {
         if Some(peer) == self.election.leader() {
-            self.requests.messages_lost(self.now);
+            self.requests.messages_lost(stream, self.now);
         }
     }
 

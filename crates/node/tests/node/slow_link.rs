@@ -145,8 +145,8 @@ async fn read_index_is_repeated_only_if_it_may_be_lost() {
     let other = MemberId(if peer == MemberId(2) { 3 } else { 2 });
     for (event, ticks) in [
         (PeerEvent::Unreachable { peer }, 1),
-        (PeerEvent::StreamOpened { peer }, 1),
-        (PeerEvent::Accepted { peer, leader: Some(peer) }, 1),
+        (PeerEvent::StreamOpened { peer }, 0),
+        (PeerEvent::Accepted { peer, leader: Some(peer) }, 0),
         (PeerEvent::Unreachable { peer: other }, 10),
     ] {
         node.others.emit(event);
