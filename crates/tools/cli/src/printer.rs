@@ -4,7 +4,7 @@
 //! with its own code. Printing a stream of keys, events or bytes fails on a closed pipe, which
 //! stops the stream.
 
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, BufWriter, IsTerminal, Write};
 
 use comfy_table::presets::ASCII_FULL_CONDENSED;
 use comfy_table::{ContentArrangement, Table};
@@ -17,6 +17,9 @@ use crate::error::{Result, ignore_closed_pipe};
 
 /// Longer table cells are truncated, because every row is padded to the widest one.
 const CELL_CHARS_MAX: usize = 200;
+
+/// The size of one write of a list, which is the usual capacity of a pipe.
+const WRITE_BYTES: usize = 64 << 10;
 
 // ANSI escape sequences for the text color.
 const RED: &str = "\x1b[31m";
@@ -49,6 +52,12 @@ pub struct Printer {
 /// Escapes a key or a value so that it fits into one line and loses nothing: backslashes, control
 /// characters, and `\xNN` for each byte that is not UTF-8.
 pub fn escape_line(bytes: &[u8]) -> String {
+    let is_plain = |byte: &u8| matches!(byte, b' '..=b'~') && *byte != b'\\';
+    if let Ok(text) = str::from_utf8(bytes)
+        && bytes.iter().all(is_plain)
+    {
+        return text.to_owned();
+    }
     let mut line = String::new();
     for chunk in bytes.utf8_chunks() {
         let text = chunk.valid().replace('\\', "\\\\");
@@ -56,6 +65,23 @@ pub fn escape_line(bytes: &[u8]) -> String {
         line += &chunk.invalid().escape_ascii().to_string();
     }
     line
+}
+
+/// Escapes the control characters and line separators that JSON allows, but that a terminal or a
+/// line reader would interpret.
+fn escape_json(line: String, is_terminal: bool) -> String {
+    if !is_terminal && line.is_ascii() {
+        return line;
+    }
+    let mut escaped = String::new();
+    for c in line.chars() {
+        if is_control(c) {
+            escaped += &format!("\\u{:04x}", u32::from(c));
+        } else {
+            escaped.push(c);
+        }
+    }
+    escaped
 }
 
 impl Printer {
@@ -82,22 +108,24 @@ impl Printer {
         self.is_terminal
     }
 
-    /// Prints JSON as one line. Also escapes the control characters and line separators that JSON
-    /// allows, but that a terminal or a line reader would interpret.
+    /// Prints JSON as one line.
     pub fn json(&mut self, json: &impl ToString) -> io::Result<()> {
-        let line = json.to_string();
-        if !self.is_terminal && line.is_ascii() {
-            return writeln!(self.out, "{line}");
+        self.json_lines([json.to_string()])
+    }
+
+    /// Prints each JSON text as one line.
+    pub fn json_lines(&mut self, lines: impl IntoIterator<Item = String>) -> io::Result<()> {
+        let is_terminal = self.is_terminal;
+        self.write_lines(lines.into_iter().map(|line| escape_json(line, is_terminal)))
+    }
+
+    /// Writes lines together. Stdout alone would make a system call for each.
+    fn write_lines(&mut self, lines: impl Iterator<Item = String>) -> io::Result<()> {
+        let mut out = BufWriter::with_capacity(WRITE_BYTES, &mut self.out);
+        for line in lines {
+            writeln!(out, "{line}")?;
         }
-        let mut escaped = String::new();
-        for c in line.chars() {
-            if is_control(c) {
-                escaped += &format!("\\u{:04x}", u32::from(c));
-            } else {
-                escaped.push(c);
-            }
-        }
-        writeln!(self.out, "{escaped}")
+        out.flush()
     }
 
     /// Prints a result: as JSON, as a table of all its fields, or as the `plain` line unless it is
@@ -150,16 +178,23 @@ impl Printer {
         self.flush()
     }
 
-    /// Prints one line of a list.
-    pub fn entry(&mut self, entry: &ListEntry, keys_only: bool) -> Result<()> {
-        let [key, value] = [&entry.key, &entry.value].map(|bytes| escape_line(bytes));
+    /// Prints one line for each entry of a list.
+    pub fn entries(&mut self, entries: &[ListEntry], keys_only: bool) -> Result<()> {
+        let entries = entries.iter();
         match self.output {
-            OutputFormat::Json if keys_only => self.json(&describe_key(entry))?,
-            OutputFormat::Json => self.json(&describe(entry))?,
-            OutputFormat::Table if keys_only => self.row(&describe(entry), &["key", "mod_revision", "version"], "")?,
-            OutputFormat::Table => self.row(&describe(entry), &["key", "mod_revision", "version", "value"], "")?,
-            OutputFormat::Plain if keys_only => writeln!(self.out, "{key}")?,
-            OutputFormat::Plain => writeln!(self.out, "{key}\t{value}")?,
+            OutputFormat::Json if keys_only => self.json_lines(entries.map(|entry| describe_key(entry).to_string()))?,
+            OutputFormat::Json => self.json_lines(entries.map(|entry| describe(entry).to_string()))?,
+            OutputFormat::Plain if keys_only => self.write_lines(entries.map(|entry| escape_line(&entry.key)))?,
+            OutputFormat::Plain => {
+                self.write_lines(entries.map(|entry| escape_line(&entry.key) + "\t" + &escape_line(&entry.value)))?;
+            }
+            OutputFormat::Table => {
+                let columns = ["key", "mod_revision", "version", "value"];
+                let columns = if keys_only { &columns[..3] } else { &columns };
+                for entry in entries {
+                    self.row(&describe(entry), columns, "")?;
+                }
+            }
         }
         Ok(())
     }

@@ -141,14 +141,10 @@ impl Export {
         let mut encoder = LineEncoder::default();
         let mut print = |page: Vec<ListEntry>| -> Result<()> {
             empty.retain(|range| !page.iter().any(|entry| range.contains(&entry.key)));
-            for entry in &page {
-                if out.output() != OutputFormat::Json {
-                    out.entry(entry, false)?;
-                } else if let Some(line) = encoder.push(entry) {
-                    out.json(&line)?;
-                }
+            if out.output() != OutputFormat::Json {
+                return out.entries(&page, false);
             }
-            Ok(())
+            Ok(out.json_lines(page.iter().filter_map(|entry| encoder.push(entry)))?)
         };
 
         // The last line of the export names the ranges that the export covers completely.

@@ -39,7 +39,7 @@ impl ClientCommand for Get {
             if contents.entries.is_empty() {
                 keys::warn_empty_prefix(self.key.as_bytes());
             }
-            return contents.entries.iter().try_for_each(|entry| out.entry(entry, false));
+            return out.entries(&contents.entries, false);
         }
         let found = if self.source.from.is_some() {
             let range = Range::Key(self.key.clone().into());

@@ -70,7 +70,10 @@ impl ClientCommand for List {
         }
 
         let at = self.at.as_ref().map(|at| at.text.as_str());
-        let mut page = client.list(&range, self.keys_only, at, PAGE_KEYS.get(), None).await?;
+        let limit = self.limit.unwrap_or(usize::MAX);
+        let mut left = if self.sizes { usize::MAX } else { limit };
+        let page_keys = left.clamp(1, PAGE_KEYS.get());
+        let mut page = client.list(&range, self.keys_only, at, page_keys, None).await?;
         if page.count == 0 && !self.prefix.is_empty() {
             keys::warn_empty_prefix(self.prefix.as_bytes());
         }
@@ -78,17 +81,15 @@ impl ClientCommand for List {
         // Show progress only for several pages, and only if it does not mix with the output.
         let is_hidden = page.cursor.is_none() || out.is_terminal();
         let progress = if is_hidden { ProgressBar::hidden() } else { ProgressBar::new(page.count) };
-        let limit = self.limit.unwrap_or(usize::MAX);
-        let mut left = if self.sizes { usize::MAX } else { limit };
         let mut sizes = BTreeMap::<Vec<u8>, u64>::new();
         loop {
-            for entry in page.kvs.iter().take(left) {
-                if self.sizes {
+            if self.sizes {
+                for entry in &page.kvs {
                     let bytes = (entry.key.len() + entry.value.len()) as u64 + KEY_OVERHEAD_BYTES;
                     *sizes.entry(group(&entry.key, self.prefix.len()).to_vec()).or_default() += bytes;
-                } else {
-                    out.entry(entry, self.keys_only)?;
                 }
+            } else {
+                out.entries(&page.kvs[..left.min(page.kvs.len())], self.keys_only)?;
             }
             left = left.saturating_sub(page.kvs.len());
             // One table per page keeps memory bounded.
@@ -98,7 +99,7 @@ impl ClientCommand for List {
                 break;
             }
             // The cursor keeps the revision of the first page, so `at` is not repeated.
-            page = client.list(&range, self.keys_only, None, PAGE_KEYS.get(), page.cursor.as_deref()).await?;
+            page = client.list(&range, self.keys_only, None, page_keys, page.cursor.as_deref()).await?;
         }
         progress.finish_and_clear();
         print_sizes(sizes, limit, out)
