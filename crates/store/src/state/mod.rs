@@ -68,11 +68,11 @@ pub use self::journal::{Journal, JournalCopy, JournalExtent};
 pub(crate) use self::leases::Leases;
 use self::leases::{ATTACHED_KEY_BYTES, LEASE_BYTES};
 pub use self::leases::{Expiry, Lease};
+use self::map::key::Key;
+pub use self::map::relocation::Defragmentation;
 #[cfg(test)]
 pub(crate) use self::map::steps::STEPS;
 pub(crate) use self::map::steps::count_step;
-use self::map::key::Key;
-pub use self::map::relocation::Defragmentation;
 use self::map::tree::{Count, Max, Tree};
 pub(crate) use self::map::value::{COPIED_VALUE_BYTES_MAX, hash};
 pub use self::map::value::{KeyValue, Revisions};
