@@ -45,7 +45,8 @@ pub async fn encode(encoding: Encoding, mut first: RangeResponse, mut rest: List
     let parts = Box::pin(try_stream! {
         yield start.into();
         while let Some(part) = rest.next_as(move |kvs, entry| Kv::of(entry).encode(encoding, kvs)).await {
-            let kvs = Bytes::from(part.map_err(error::status)?.entries);
+            // Only the length of a part is charged while it waits for the client.
+            let kvs = Bytes::from(part.map_err(error::status)?.entries.into_boxed_slice());
             yield kvs.slice(std::mem::take(&mut skipped_bytes)..);
         }
         if !end.is_empty() {

@@ -38,6 +38,10 @@ impl<'s> Kv<'s> {
     }
 
     pub fn encode(&self, encoding: Encoding, out: &mut Vec<u8>) {
+        // Otherwise the bytes after a large value would double the buffer.
+        if self.value.len() > out.capacity() {
+            out.reserve(self.len(encoding));
+        }
         match encoding {
             Encoding::Grpc => self.encode_protobuf(out),
             Encoding::Json => self.encode_json(out),
