@@ -79,7 +79,7 @@ impl ClientCommand for List {
         }
 
         // Show progress only for several pages, and only if it does not mix with the output.
-        let is_hidden = page.cursor.is_none() || out.is_terminal();
+        let is_hidden = page.cursor.is_none() || page.kvs.len() >= left || out.is_terminal();
         let progress = if is_hidden { ProgressBar::hidden() } else { ProgressBar::new(page.count) };
         let mut sizes = BTreeMap::<Vec<u8>, u64>::new();
         loop {
