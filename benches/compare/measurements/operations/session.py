@@ -39,6 +39,8 @@ class Session:
         # The login for all calls that do not have their own.
         self.headers: dict[str, str] = {}
         self.client: Optional[subprocess.Popen[str]] = None
+        # A build during a measurement would count as the CPU time of a command.
+        self.client_program = build_go("clients")
         directory.mkdir(parents=True)
 
     def close(self) -> None:
@@ -65,7 +67,7 @@ class Session:
     def order(self, action: str, calls: Iterable[Call] = (), **fields: Any) -> str:
         """Passes an order to clients/calls.go, which describes the actions."""
         if not self.client:
-            command = [build_go("clients"), "calls", self.address]
+            command = [self.client_program, "calls", self.address]
             self.client = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         assert self.client.stdin and self.client.stdout
         encoded = [call._asdict() | {"headers": self.headers | call.headers} for call in calls]
