@@ -16,8 +16,12 @@ pub fn borrow(bytes: &[u8]) -> Borrowed<'_> {
 type JsonEntry<'a> = ListEntry<Borrowed<'a>>;
 
 pub fn entry<'a>(key: &'a [u8], found: &'a KeyValue, with_value: bool) -> JsonEntry<'a> {
-    let Revisions { create, modify, version, lease } = found.revisions;
-    let value = if with_value { borrow(&found.value) } else { None };
+    entry_of(key, with_value.then_some(&found.value), found.revisions)
+}
+
+pub fn entry_of<'a>(key: &'a [u8], value: Option<&'a [u8]>, revisions: Revisions) -> JsonEntry<'a> {
+    let Revisions { create, modify, version, lease } = revisions;
+    let value = value.and_then(borrow);
     ListEntry { key: borrow(key), value, create_revision: create, mod_revision: modify, version, lease }
 }
 

@@ -58,14 +58,15 @@ impl KeyRange<'_> {
     pub fn reaches(&self, key: &[u8]) -> bool {
         match self {
             KeyRange::One(one) => key == &**one,
-            KeyRange::Prefix(prefix) => key.starts_with(prefix),
+            // An empty slice has no valid address, for which glibc's `memcmp` can take 100 ns.
+            KeyRange::Prefix(prefix) => prefix.is_empty() || key.starts_with(prefix),
             KeyRange::Span { end, .. } => end.as_ref().is_none_or(|end| key < &**end),
         }
     }
 
     /// Returns whether `key` is in the range.
     pub fn contains(&self, key: &[u8]) -> bool {
-        key >= self.start() && self.reaches(key)
+        (self.start().is_empty() || key >= self.start()) && self.reaches(key)
     }
 
     /// Returns the first key after the range, or `None` if it has no end.

@@ -186,7 +186,7 @@ impl Leases {
 
     /// Returns the leases that clients have granted, without visiting those of single keys.
     pub fn granted(&self) -> impl Iterator<Item = (u64, Lease)> {
-        self.leases.seek(Seek::From(&[]), |Count(granted)| granted > 0).map(|(id, lease)| (id_of(id), *lease))
+        self.leases.seek_where(Seek::From(&[]), |Count(granted)| granted > 0).map(|(id, lease)| (id_of(id), *lease))
     }
 
     /// Returns when a lease expires, including the grace that its deadline does not include yet.

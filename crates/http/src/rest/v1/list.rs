@@ -7,7 +7,7 @@ use hyper::header::HeaderValue;
 use raftkv_front_end::http::error::ApiError;
 use raftkv_front_end::http::response::{ResponseBody, StreamAborted};
 use raftkv_json_types::Page;
-use raftkv_store::{ClusterId, KeyRange, List, ListParts, Order, OrderBy, Query, Revisioned};
+use raftkv_store::{ClusterId, EntryRef, KeyRange, List, ListParts, Order, OrderBy, Query, Revisioned};
 
 use super::{ApiRequest, HandlerResult, Success, cursor, fields};
 
@@ -86,12 +86,11 @@ pub async fn get(request: &mut ApiRequest<'_>) -> HandlerResult {
 /// Returns one key per line.
 fn lines(mut parts: ListParts, keys_only: bool) -> impl Stream<Item = Result<Bytes, StreamAborted>> {
     try_stream! {
-        while let Some(part) = parts.next().await {
-            let mut lines = Vec::new();
-            for entry in part.map_err(|error| StreamAborted(error.to_string()))?.entries {
-                fields::write_line(&mut lines, &fields::entry(&entry.key, &entry.found, !keys_only));
-            }
-            yield lines.into();
+        let write = move |lines: &mut Vec<u8>, EntryRef { key, value, revisions, .. }: EntryRef<'_>| {
+            fields::write_line(lines, &fields::entry_of(key, (!keys_only).then_some(value), revisions));
+        };
+        while let Some(part) = parts.next_as(write).await {
+            yield part.map_err(|error| StreamAborted(error.to_string()))?.entries.into();
         }
     }
 }

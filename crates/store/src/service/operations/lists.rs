@@ -17,7 +17,8 @@ use crate::service::{Caller, Consistency, Error, Failed, Result, Revisioned, Ser
 use crate::state::{EntryRef, KeyEntry, Page, Requirement, WorkLimit};
 use crate::state_machine::{ListAborted, ListCursor, Store};
 
-const PART_KEYS_MAX: Threshold<u64> = Threshold { normal: 1000, tiny: 2 };
+/// A part costs two thread switches, so even one of short keys should come close to the size limit.
+const PART_KEYS_MAX: Threshold<u64> = Threshold { normal: 2500, tiny: 2 };
 const PART_BYTES_MAX: Threshold = Threshold { normal: 256 << 10, tiny: 120 };
 
 impl Session<'_> {

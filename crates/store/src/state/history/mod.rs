@@ -338,7 +338,7 @@ impl History {
 
     /// Returns the chunks that have changes up to this revision, from the newest to the oldest.
     pub(super) fn chunks_back_from(&self, revision: u64) -> impl Iterator<Item = &Chunk> {
-        let older = self.older.seek(Seek::Before(Some(&revision.to_be_bytes())), |_| true).map(|(_, chunk)| &**chunk);
+        let older = self.older.seek(Seek::Before(Some(&revision.to_be_bytes()))).map(|(_, chunk)| &**chunk);
         // `older` has only the chunks that end before `revision`. The next chunk counts, too, if it
         // begins at or before `revision`.
         let reaching = self.chunks_from(revision).next().or(self.newest.as_deref());

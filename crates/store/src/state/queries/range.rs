@@ -136,8 +136,8 @@ impl State {
         let seek = if is_descending { Seek::Before(end.as_deref()) } else { Seek::From(keys.start()) };
 
         // Merge the live keys with the keys that were deleted after the revision.
-        let live = self.keys.seek(seek, |_| true).map(|(key, value)| (&key[..], Newest::Value(value)));
-        let deleted = self.tombstones.seek(seek, move |Max(deleted)| deleted > revision);
+        let live = self.keys.seek(seek).map(|(key, value)| (&key[..], Newest::Value(value)));
+        let deleted = self.tombstones.seek_where(seek, move |Max(deleted)| deleted > revision);
         let deleted = deleted.map(|(key, deleted)| (&key[..], Newest::DeletedAt(*deleted)));
         let mut live = live.peekable();
         let mut deleted = deleted.peekable();

@@ -211,12 +211,27 @@ impl<V, S: SubtreeSummary<V>> Tree<V, S> {
 
     /// Returns the entries from the first key that is not before `start`.
     pub fn range<'t>(&'t self, start: &[u8]) -> impl Iterator<Item = &'t (Key, V)> + use<'t, V, S> {
-        self.seek(Seek::From(start), |_| true)
+        self.seek(Seek::From(start))
+    }
+
+    /// Returns the entries from a key on, in either direction.
+    pub fn seek<'t>(&'t self, seek: Seek<'_>) -> impl Iterator<Item = &'t (Key, V)> + use<'t, V, S> {
+        self.walk(seek, |_| true)
     }
 
     /// Returns the entries whose summary `is_wanted`, and skips whole subtrees whose summary is
     /// not.
-    pub fn seek<'t, F: Fn(S) -> bool>(
+    pub fn seek_where<'t, F: Fn(S) -> bool + Copy>(
+        &'t self,
+        seek: Seek<'_>,
+        is_wanted: F,
+    ) -> impl Iterator<Item = &'t (Key, V)> + use<'t, V, S, F> {
+        self.walk(seek, is_wanted).filter(move |(_, value)| is_wanted(S::of(value)))
+    }
+
+    /// Returns the entries, except for some of the subtrees whose summary is not wanted. It reads no
+    /// value, because each one is a cache miss.
+    fn walk<'t, F: Fn(S) -> bool>(
         &'t self,
         seek: Seek<'_>,
         is_wanted: F,
@@ -250,10 +265,7 @@ impl<V, S: SubtreeSummary<V>> Tree<V, S> {
             loop {
                 if let Some(slot) = next(&mut leaf, is_descending) {
                     count_step();
-                    if is_wanted(S::of(&slot.1)) {
-                        return Some(slot);
-                    }
-                    continue;
+                    return Some(slot);
                 }
                 // The leaf is exhausted, so move on to the next subtree.
                 match next(levels.last_mut()?, is_descending).map(|(_, node)| node) {

@@ -120,7 +120,7 @@ fn check_random_runs(cases: u32) {
                         .eq(plain.range(start..).map(|(_, value)| value))
                 );
                 let counted = || plain.range(..start).map(|(_, value)| value).filter(|value| value.is_counted());
-                let backwards = tree.seek(Seek::Before(Some(&bytes(start))), |Count(count)| count > 0);
+                let backwards = tree.seek_where(Seek::Before(Some(&bytes(start))), |Count(count)| count > 0);
                 prop_assert!(backwards.map(|(_, value)| value).eq(counted().rev()));
                 let position = plain.range(..start).count();
                 prop_assert_eq!(tree.count_before(Some(&bytes(start))), (position, Count(counted().count())));
