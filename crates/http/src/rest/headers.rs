@@ -89,9 +89,11 @@ impl Headers {
     /// `Idempotency-Key`.
     pub fn check_conditions(&self, accepted: &[&str]) -> Result<(), ApiError> {
         for (index, (name, value)) in self.conditions.iter().enumerate() {
-            let is_duplicate = self.conditions[..index].iter().any(|(earlier, _)| earlier == name);
-            if is_duplicate || !accepted.contains(&name.as_str()) {
+            if !accepted.contains(&name.as_str()) {
                 return Err(self.unsupported(name.as_str()));
+            }
+            if self.conditions[..index].iter().any(|(earlier, _)| earlier == name) {
+                return Err(self.refusal(name.as_str(), "duplicated").advise("; send it once"));
             }
             if name.as_str() == IDEMPOTENCY_KEY {
                 check_idempotency_key(value.as_bytes())?;
@@ -141,10 +143,13 @@ impl Headers {
     }
 
     fn unsupported(&self, name: &str) -> ApiError {
+        self.refusal(name, "unsupported for this request").advise("; omit it")
+    }
+
+    fn refusal(&self, name: &str, why: &str) -> ApiError {
         let outcome = if self.is_read { StatedOutcome::NotRead } else { StatedOutcome::NotApplied };
         let status = if name == "expect" { StatusCode::EXPECTATION_FAILED } else { StatusCode::BAD_REQUEST };
-        let reason = format!("the header {name} is duplicated or unsupported for this request");
-        ApiError::new(status, reason).stating(outcome).advise("; omit it")
+        ApiError::new(status, format!("the header {name} is {why}")).stating(outcome)
     }
 }
 
