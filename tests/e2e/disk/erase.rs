@@ -35,7 +35,7 @@ fn erase_command(node: &Node) -> (Option<i32>, String) {
     (code, stderr.lines().last().unwrap().to_owned())
 }
 
-/// Erases the files of one member, without the wait that the command's own stored results cause.
+/// Erases the files of one member.
 fn erase(node: &Node) {
     wait_for("the erasure", || {
         let response = request("POST", node.port, "/v1/erase", b"").ok().filter(|response| response.status == 200)?;
@@ -228,6 +228,22 @@ fn erase_command_checks_before_it_compacts() {
     let refused = format!("member 3 cannot be reached ({}: Connection refused", cluster.nodes[2].endpoint());
     assert!(message.contains(&refused));
     assert_eq!(cluster.nodes[0].status().unwrap()["compacted"], 1);
+}
+
+/// The first erasure writes its marker key, which the second one discards.
+#[test]
+fn second_erasure_does_not_wait_for_the_first() {
+    let mut cluster = Cluster::with_flags(1, &[]);
+    cluster.start_all();
+    let node = &cluster.nodes[0];
+    let began = Instant::now();
+    for _ in 0..2 {
+        assert_eq!(request("PUT", node.port, "/v1/kv/password", SECRET.repeat(3).as_bytes()).unwrap().status / 100, 2);
+        assert_eq!(request("DELETE", node.port, "/v1/kv/password", b"").unwrap().status, 204);
+        assert_eq!(erase_command(node).0, Some(0));
+        assert!(holders(node).is_empty());
+    }
+    assert!(began.elapsed() < Duration::from_secs(60), "the erasure has waited for a stored result to expire");
 }
 
 /// It takes a minute, until the stored results expire.

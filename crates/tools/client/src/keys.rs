@@ -65,6 +65,13 @@ impl Put<'_> {
         self.request = self.request.parameter("lease", &lease.to_string());
         self
     }
+
+    /// Leaves no result in the store, which would otherwise keep one for a minute. If the response
+    /// is lost, the client cannot retry, and the result is [`Error::Unknown`].
+    pub fn without_idempotency_key(mut self) -> Self {
+        self.request = self.request.without_idempotency_key();
+        self
+    }
 }
 
 impl<'c> IntoFuture for Put<'c> {

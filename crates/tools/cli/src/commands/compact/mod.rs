@@ -99,10 +99,12 @@ pub(super) async fn discard_names(client: &Client, revision: Option<u64>, compac
         && unless_compacted(client.has_deletion(revision).await)? == Some(true)
     {
         let is_last = async || Ok::<_, Error>(client.status().await?.revision <= revision);
+        // The next erasure would have to wait for a stored result of this write.
+        let write_marker = client.put(MARKER_KEY, "").when(Condition::Absent).ttl(MARKER_TTL).without_idempotency_key();
         // The next revision may not exist yet, so write the marker key to create it. That write may
         // fail because a concurrent erasure has just written the marker.
         if is_last().await?
-            && let Err(error) = client.put(MARKER_KEY, "").when(Condition::Absent).ttl(MARKER_TTL).await
+            && let Err(error) = write_marker.await
             && is_last().await?
         {
             let why = format!("erasing them requires a later write, but writing {MARKER_KEY} failed: {error}");
