@@ -7,7 +7,9 @@
 //!
 //! For example, A, B and C visit 200, 99,900 and 200 keys. A gets the permit, and proposes all three.
 //! The store applies A, and defers B and C. Those two have kept their places in the queue for the
-//! permit, and each is then the first command of its own envelope.
+//! permit, and each is then the first command of its own envelope. A deferred transaction is not
+//! taken along again, because the log would otherwise get a copy of it with each envelope. So of
+//! 100 transactions that visit 2,000 keys each, about 50 need a commit of their own.
 //!
 //! A write with an idempotency key cannot share an envelope. `write_plan.rs` lets the simple ones
 //! go without the permit instead.
