@@ -53,7 +53,7 @@ impl Place {
     }
 }
 
-/// The queues of the locks, as the clients of one member look at them.
+/// The indexes of the long queues that this member's clients use.
 #[derive(Default)]
 pub(crate) struct Queues(Mutex<Indexes>);
 
