@@ -31,7 +31,7 @@ env:
     valueFrom:
       fieldRef:
         fieldPath: metadata.name
-  {{- /* The image listens only on IPv4. Without the variable, the server listens on IPv6, too. */}}
+  {{- /* The image listens only on IPv4 by default. An empty value makes it listen on IPv6, too. */}}
   - name: RAFTKV_LISTEN
     value: ""
   {{- if .Values.security.enabled }}

@@ -23,7 +23,7 @@
 {{- /* Kubernetes would reject only the StatefulSet, after Helm has changed the disruption budget. */}}
 {{- with dig "metadata" "annotations" "raftkv/persistence" "" $statefulSet }}
 {{- if ne . (include "raftkv.persistence" $) }}
-{{- fail (printf "a StatefulSet cannot change its volumes, so persistence must stay %s. To start over with other volumes, see \"Correct wrong values\" in docs/kubernetes.md" .) }}
+{{- fail (printf "a StatefulSet cannot change its volumes, so persistence must stay %s. To start over with other volumes, uninstall the release and delete its volumes: see \"Uninstall\" in docs/kubernetes.md" .) }}
 {{- end }}
 {{- end }}
 
