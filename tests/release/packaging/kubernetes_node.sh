@@ -162,7 +162,9 @@ start_node() {
 }
 
 start_containerd() {
-    mkdir -p /etc/cni/net.d /etc/containerd
+    mkdir -p /etc/containerd
+    # containerd uses the first network in this directory, which may be that of the machine's podman.
+    mount --mkdir -t tmpfs none /etc/cni/net.d
     jq --null-input '{cniVersion: "1.0.0", name: "pods", plugins: [{type: "bridge", isDefaultGateway: true,
         hairpinMode: true, ipam: {type: "host-local", subnet: "10.244.0.0/24"}}]}' >/etc/cni/net.d/pods.conflist
     cat >/etc/containerd/config.toml <<END
