@@ -14,6 +14,13 @@ fn copies(shell: &Shell) -> usize {
     fs::read_dir(shell.dir.join(".config.raftkv")).unwrap().count()
 }
 
+/// Checks that a watcher does not start. A watcher that does start never exits, so this first waits
+/// for the message, which has a deadline.
+fn must_refuse(cluster: &Cluster, shell: &Shell, why: &str) {
+    Watcher::start(cluster, &[]).wait_logged(why);
+    shell.must_fail(WATCH, 3, &[why]);
+}
+
 #[test]
 fn directory_catches_up_after_restart_and_outage() {
     let mut cluster = Cluster::start(1);
@@ -183,10 +190,10 @@ fn watcher_never_touches_the_files_of_others() {
     push(&shell, &[("a", "1"), ("b", "1")]);
 
     write_files(&config, &files(&[("mine", "1")]));
-    shell.must_fail(WATCH, 3, &["has not created"]);
+    must_refuse(&cluster, &shell, "has not created");
     fs::rename(&config, shell.dir.join("moved")).unwrap();
     symlink("moved", &config).unwrap();
-    shell.must_fail(WATCH, 3, &["has not created"]);
+    must_refuse(&cluster, &shell, "has not created");
     assert_eq!(read_files(&config).unwrap(), files(&[("mine", "1")]));
     fs::remove_file(&config).unwrap();
 
@@ -204,7 +211,7 @@ fn watcher_never_touches_the_files_of_others() {
 
     drop(watcher);
     write_files(&config, &files(&[("mine", "1")]));
-    shell.must_fail(WATCH, 3, &["the file mine"]);
+    must_refuse(&cluster, &shell, "the file mine");
 }
 
 /// The watcher deletes its unfinished copy, which it must not look for in another program's directory.
