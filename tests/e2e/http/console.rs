@@ -23,7 +23,11 @@ pub fn run_in_browser(name: &str, urls: &str, mut obey: impl FnMut(&str)) {
     node.env("BINARY", env!("CARGO_BIN_EXE_raftkv")).env("SPARE_PORTS", spare_ports);
     let mut story = KillOnDrop(node.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
     for order in BufReader::new(story.0.stdout.take().unwrap()).lines() {
-        obey(&order.unwrap());
+        let order = order.unwrap();
+        if let Some(cause) = order.strip_prefix("fail ") {
+            panic!("tests/e2e/http/console/{name}.js failed: {cause}");
+        }
+        obey(&order);
         writeln!(story.0.stdin.as_mut().unwrap()).unwrap();
     }
     assert!(story.0.wait().unwrap().success(), "tests/e2e/http/console/{name}.js failed; its output is above");

@@ -75,9 +75,12 @@ async function story(steps, expectedErrors, options = {}) {
   const page = await (await browser.newContext({ ignoreHTTPSErrors: true, ...options })).newPage();
   page.setDefaultTimeout(60_000);
   const errors = [];
-  page.on('console', (message) => ['error', 'warning'].includes(message.type()) && errors.push(message.text()));
+  page.on('console', (message) => {
+    if (['error', 'warning'].includes(message.type())) errors.push(`${message.text()} at ${message.location().url}`);
+  });
   page.on('pageerror', (error) => errors.push(error.stack));
   page.on('dialog', (dialog) => errors.push(`a script ran: ${dialog.message()}`) && dialog.dismiss());
+  let failure;
   try {
     await steps({
       page,
@@ -95,11 +98,13 @@ async function story(steps, expectedErrors, options = {}) {
       [],
     );
   } catch (error) {
+    failure = error;
     console.error(error, errors, await page.locator('body').innerText());
-    process.exitCode = 1;
   }
   await browser.close();
-  process.exit();
+  // The Rust test panics with this line, so that the summary of a run has the cause.
+  if (failure) console.log(`fail ${failure.message.replace(/\s+/g, ' ')}`);
+  process.exit(failure ? 1 : 0);
 }
 
 module.exports = { assert, countKeys, fillPrefix, members, order, request, story };
