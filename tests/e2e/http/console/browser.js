@@ -9,6 +9,10 @@ const { chromium } = require('playwright-core');
 
 const members = process.env.MEMBERS.split(',');
 
+// A view reads a key, and then the TTL of its lease. If the story deletes the key in between, the
+// console handles the 404, but Chromium still logs it.
+const ENDED_LEASE = /status of 404 .*\/v1\/leases\/\d+\?ttl_only=true$/;
+
 /**
  * Has the cluster `kill` or `start` the member with this index, or `add` one. `raftkv` runs a
  * command line as root. The demo takes its own commands.
@@ -94,7 +98,7 @@ async function story(steps, expectedErrors, options = {}) {
       check: (name) => checkView(page, name),
     });
     assert.deepEqual(
-      errors.filter((error) => !expectedErrors?.test(error)),
+      errors.filter((error) => !ENDED_LEASE.test(error) && !expectedErrors?.test(error)),
       [],
     );
   } catch (error) {
