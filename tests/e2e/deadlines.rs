@@ -88,7 +88,9 @@ fn redis_server_drops_the_same_keys_at_a_restart() {
     }
     let start_in = |dir: &Path, port: u16| {
         let mut redis = command("redis-server");
-        redis.args(["--appendonly", "yes", "--bind", "127.0.0.1", "--port", &port.to_string()]);
+        // By default, Redis replies before it writes its log while an earlier fsync is in progress.
+        redis.args(["--appendonly", "yes", "--appendfsync", "always"]);
+        redis.args(["--bind", "127.0.0.1", "--port", &port.to_string()]);
         KillOnDrop(redis.current_dir(dir).stdout(Stdio::null()).spawn().unwrap())
     };
     let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
