@@ -23,8 +23,9 @@ use raftkv_log::{SNAPSHOT_MAGIC, WalError};
 use raftkv_store::moment::Time;
 use serde_json::json;
 
-use self::upload::{overwrite, put_named, put_unique, until_signal};
+use self::upload::{overwrite, put_named, put_unique};
 use super::private_output::make_stdout_private;
+use super::signals::until_signal;
 use super::{ClientCommand, CommandError, Printer, Result};
 use crate::error::warn;
 use crate::source::own_timeline;

@@ -19,6 +19,7 @@ use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::signals::forwarded_signals;
 use super::{ClientCommand, CommandError, Printer, Result};
 use crate::client::TTL_MAX;
 use crate::error::warn;
@@ -253,23 +254,6 @@ fn not_run(error: Error) -> Error {
     let Error::Unknown(why) = error else { return error };
     let why = why.without_outcome();
     Error::NotApplied(format!("the command did not run; check `raftkv status`. The lock request failed: {why}").into())
-}
-
-/// Listens for the signals that this process passes on to the command.
-pub fn forwarded_signals() -> io::Result<Signals> {
-    // Under nohup, SIGHUP is ignored, and the command must inherit that. Installing a handler would
-    // undo it. To find out whether SIGHUP is ignored, start a shell that sends the signal to
-    // itself, and see whether the shell survives.
-    let shell = Command::new("sh").args(["-c", "kill -s HUP $$"]).status();
-    let ignores_hangup = shell.is_ok_and(|status| status.success());
-    let mut signals = Signals::listen()?;
-    for kind in [SignalKind::quit(), SignalKind::user_defined1(), SignalKind::user_defined2()] {
-        signals = signals.and(kind)?;
-    }
-    if !ignores_hangup {
-        signals = signals.and(SignalKind::hangup())?;
-    }
-    Ok(signals)
 }
 
 async fn until_deleted(client: &Client, key: &[u8], period: Duration) -> Error {

@@ -33,6 +33,7 @@ mod revert;
 mod role;
 mod secret;
 mod serve;
+mod signals;
 mod status;
 #[cfg(test)]
 mod tests;

@@ -16,7 +16,7 @@ use tokio::io::Interest;
 use tokio::net::unix::pipe::Sender;
 use tokio::task::spawn_blocking;
 
-use super::lock::forwarded_signals;
+use super::signals::forwarded_signals;
 use super::watch_files::{KeySource, WatchFiles};
 use super::{ClientCommand, CommandError, Printer, Result};
 use crate::client::next_update;

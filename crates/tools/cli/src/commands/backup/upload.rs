@@ -8,22 +8,11 @@ use raftkv_backup::{Bucket, PartialFile, read_parts};
 use raftkv_store::moment::Time;
 use tokio::time::timeout;
 
-use crate::commands::lock::forwarded_signals;
+use crate::commands::signals::until_signal;
 use crate::error::{CommandError, Result, warn};
 
 /// How long a failed or interrupted command tries to remove what it has uploaded.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Runs `work` until a signal asks the process to end. The work is then dropped, which removes its
-/// partial file.
-pub async fn until_signal<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
-    let mut signals = forwarded_signals().map_err(CommandError::Runtime)?;
-    tokio::select! {
-        outcome = work => outcome,
-        // As in a shell, the exit code for a signal is 128 plus its number.
-        signal = signals.next() => Err(CommandError::Reported(128 + signal as u8)),
-    }
-}
 
 /// Uploads a file under a name that only this command uses. After a failure, the object may exist
 /// without being verified, so it is deleted.
