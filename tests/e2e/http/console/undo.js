@@ -97,7 +97,8 @@ story(async ({ page, see, click, check }) => {
   await fillPrefix('huge/', 36, 'h'.repeat(1 << 20));
   await deletePrefix('huge/');
   await put('later', 'v');
-  await page.getByText('huge/').first().waitFor({ state: 'detached' });
+  await page.getByRole('link', { name: 'later', exact: true }).waitFor();
+  assert.equal(await page.getByText('huge/').count(), 0);
   await see(/The history begins at revision \d+ .* in your backups/);
   await check('history-start');
 }, /status of (409|410|412)/);
