@@ -26,6 +26,26 @@ pub fn put_archived(node: &Node, key: &str, value: &str) -> String {
     wait_archived(node)["url"].as_str().unwrap().to_owned()
 }
 
+/// The operator's shell completes the path beyond the target.
+#[test]
+fn restore_from_inside_the_target_names_it() {
+    let mut cluster = Cluster::start(1);
+    let target = schedule(&mut cluster, &[]);
+    let archive = put_archived(&cluster.nodes[0], "k", "v");
+    let (hour, _) = archive.rsplit_once('/').unwrap();
+    let shell = Shell::new(&cluster);
+    let advice = format!("pass {}/ instead", text(&target));
+    for part in [hour, &format!("{hour}/"), &archive] {
+        shell.must_fail(&format!("restore {part} --data-dir new"), 1, &[&advice]);
+        shell.must_fail(&format!("get k --from {part}"), 3, &[&advice]);
+    }
+
+    let backup = wait_status(&cluster.nodes[0], "last", Value::is_object);
+    let (code, _, notes) = shell.run(&format!("restore {} --data-dir new", backup["url"].as_str().unwrap()));
+    assert!(code == Some(0) && notes.contains("For the later ones, pass the directory"), "{notes}");
+    assert_eq!(shell.must_run(&format!("get k --from {}/", text(&target))).trim_end(), "v");
+}
+
 #[test]
 fn restore_to_a_time_has_its_users_and_roles() {
     let mut cluster = Cluster::start_secured(1, &[]);

@@ -49,6 +49,9 @@ fn backup_outside_its_hour_gets_a_warning() {
     let mut cluster = Cluster::start(1);
     let target = schedule(&mut cluster, &[]);
     let backup = target.join(files(&target).first().unwrap());
-    let (_, _, notes) = Shell::new(&cluster).run(&format!("restore {} --data-dir new", text(backup.parent().unwrap())));
+    let copy = cluster.root.path().join("copy");
+    fs::create_dir(&copy).unwrap();
+    fs::copy(&backup, copy.join(backup.file_name().unwrap())).unwrap();
+    let (_, _, notes) = Shell::new(&cluster).run("restore copy --data-dir new");
     assert!(notes.contains("leaving out all writes"), "{notes}");
 }

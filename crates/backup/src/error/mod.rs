@@ -71,6 +71,8 @@ pub enum Error {
         .0.display()
     )]
     OneMoment(PathBuf),
+    #[error("{url} is only a part of the backups; pass {target} instead")]
+    PartOfTarget { url: String, target: String },
     #[error("{} is not encrypted, but --identity is set; if you trust the file, add --allow-plaintext", .0.display())]
     Plaintext(PathBuf),
     #[error(
