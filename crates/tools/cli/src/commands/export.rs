@@ -7,9 +7,12 @@ use clap::{Args, ValueEnum};
 use raftkv_base::counted;
 use raftkv_client::{Client, ListEntry, Range};
 use serde_json::json;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use super::export_etcd::EtcdExport;
 use super::private_output::make_stdout_private;
+use super::signals::until_signal;
 use super::{ClientCommand, CommandError, OutputFormat, Printer, Result};
 use crate::files::names::{Tree, warn_skipped};
 use crate::files::write::Mode;
@@ -119,9 +122,7 @@ impl Export {
         for ListEntry { key, value, create_revision, .. } in source.entries {
             keys.insert(key[prefix.len()..].to_vec(), Value { bytes: value.into(), create_revision });
         }
-        let mut tree = Tree::new(&keys);
-        let written = files::write::export(directory, &mut tree, self.mode);
-        written.map_err(|error| CommandError::File(format!("cannot create {name}: {error}")))?;
+        let tree = write_until_signal(directory.to_owned(), Tree::new(&keys), self.mode).await?;
         for (name, why) in &tree.skipped {
             warn_skipped(prefix, name, *why);
         }
@@ -161,6 +162,22 @@ impl Export {
         }
         self.source.check_empty(client, at, &empty, ranges.len()).await
     }
+}
+
+/// Creates a directory from a tree, and returns the tree as it was written. After a signal, it waits
+/// until the unfinished files are deleted, because they may hold secrets.
+async fn write_until_signal(directory: PathBuf, mut tree: Tree, mode: Mode) -> Result<Tree> {
+    let (tasks, interrupted) = (TaskTracker::new(), CancellationToken::new());
+    let stop = interrupted.clone();
+    let write = move || match files::write::export(&directory, &mut tree, mode, &stop) {
+        Ok(()) => Ok(tree),
+        Err(error) => Err(CommandError::File(format!("cannot create {}: {error}", directory.display()))),
+    };
+    let written = until_signal(async { tasks.spawn_blocking(write).await.expect("the export does not panic") }).await;
+    interrupted.cancel();
+    tasks.close();
+    tasks.wait().await;
+    written
 }
 
 /// Returns the keys and the prefixes that both lists cover.

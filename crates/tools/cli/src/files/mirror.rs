@@ -23,6 +23,7 @@ use std::time::{Duration, SystemTime};
 
 use raftkv_base::FileLock;
 use rustix::process::geteuid;
+use tokio_util::sync::CancellationToken;
 
 pub use super::manifest::Origin;
 use super::manifest::{Listing, Manifest};
@@ -161,7 +162,7 @@ impl Mirror {
         let root = staging.join(FILES);
         let old_root = replaced.as_ref().map(|copy| copy.join(FILES));
         let find_equal = |path: &SafePath, value: &Value| self.find_equal(old_root.as_ref()?, path, value);
-        let rejected = write_tree(&root, &tree, self.mode, find_equal)?;
+        let rejected = write_tree(&root, &tree, self.mode, find_equal, &CancellationToken::new())?;
         let written = tree.files.keys().filter(|path| rejected.binary_search(path).is_err());
         let manifest = Manifest::new(snapshot.origin.clone(), &root, written.map(SafePath::as_path))?;
         manifest.save(&staging.join(MANIFEST))?;

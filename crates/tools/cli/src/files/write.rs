@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use rustix::io::Errno;
+use tokio_util::sync::CancellationToken;
 
 use super::names::{SafePath, Tree, Unusable};
 use super::{Value, at, split};
@@ -42,13 +43,14 @@ impl Mode {
     }
 }
 
-/// Creates `directory` with the files of a tree. It appears only when it is complete.
-pub fn export(directory: &Path, tree: &mut Tree, mode: Mode) -> io::Result<()> {
+/// Creates `directory` with the files of a tree. It appears only when it is complete. After a
+/// failure or a `stop`, no file remains.
+pub fn export(directory: &Path, tree: &mut Tree, mode: Mode, stop: &CancellationToken) -> io::Result<()> {
     let (parent, name) = split(directory)?;
     fs::create_dir_all(&parent)?;
     let temporary = tempfile::Builder::new().prefix(".raftkv-export-").tempdir_in(&parent)?;
     let staging = temporary.path().join("files");
-    let rejected = write_tree(&staging, tree, mode, |_, _| None)?;
+    let rejected = write_tree(&staging, tree, mode, |_, _| None, stop)?;
     for path in rejected {
         tree.files.remove(&path);
         tree.skipped.insert(path.as_bytes().to_vec(), Unusable::FileSystem);
@@ -68,11 +70,14 @@ pub fn write_tree(
     tree: &Tree,
     mode: Mode,
     find_equal: impl Fn(&SafePath, &Value) -> Option<PathBuf>,
+    stop: &CancellationToken,
 ) -> io::Result<Vec<SafePath>> {
+    let check_stop = || if stop.is_cancelled() { Err(ErrorKind::Interrupted) } else { Ok(()) };
     create_directory(root, mode.of_directories()).map_err(at(root))?;
     let mut writer = TreeWriter { root, mode, directories: BTreeSet::new(), unsynced: vec![root.to_owned()] };
     let mut rejected = Vec::new();
     for (path, value) in &tree.files {
+        check_stop()?;
         match writer.add(path, value, find_equal(path, value)) {
             Ok(()) => {}
             Err(error) if is_caused_by_name(&error) => rejected.push(path.clone()),
@@ -81,6 +86,7 @@ pub fn write_tree(
     }
     // The fsyncs come last, so that the file system can commit many changes at once.
     for path in &writer.unsynced {
+        check_stop()?;
         sync(path)?;
     }
     Ok(rejected)
