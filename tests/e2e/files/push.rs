@@ -2,8 +2,11 @@
 
 use std::os::unix::fs::{MetadataExt, symlink};
 
+use raftkv_client::Range;
+
 use super::*;
-use crate::harness::{command, stdout_of};
+use crate::harness::{binary, command, stdout_of};
+use crate::requirements::{require, succeeds};
 
 #[test]
 fn push_is_one_revision_that_undo_takes_back() {
@@ -53,6 +56,7 @@ fn bad_tree_fails_before_any_write() {
     write_files(&site, &files(&[("d/a", "1"), ("../site-secret", "token")]));
     shell.must_fail("import --files site --prefix web --delete --yes", 2, &["ends in /"]);
     shell.must_fail("import --files site --delete --yes", 2, &["ends in /"]);
+    shell.must_fail("import --files site --prefix web// --delete --yes", 2, &["remove one slash"]);
 
     let link = site.join("d/link");
     for (target, why) in [
@@ -80,6 +84,25 @@ fn bad_tree_fails_before_any_write() {
     assert_eq!(shell.must_run("list web/ --keys-only"), "web/d/a\nweb/d/link\nweb/e/a\nweb/e/link\n");
 }
 
+/// A clone without `--recursive` has an empty directory in the place of each submodule.
+#[test]
+fn missing_submodule_keeps_its_keys() {
+    let cluster = Cluster::start(1);
+    let (shell, node) = (Shell::new(&cluster), &cluster.nodes[0]);
+    push(&shell, &[("a", "1"), ("logs.conf", "1"), ("vendor/module/b", "1")]);
+    let (site, before) = (shell.dir.join("site"), revision(node));
+    fs::remove_file(site.join("vendor/module/b")).unwrap();
+    write_files(&site, &files(&[("a", "2")]));
+    shell.must_fail(PUSH, 1, &["site/vendor/module is empty", "submodule"]);
+    assert_eq!(revision(node), before);
+
+    // An empty directory without keys does no harm.
+    fs::create_dir(site.join("logs")).unwrap();
+    fs::remove_dir_all(site.join("vendor")).unwrap();
+    shell.must_run(PUSH);
+    assert_eq!(shell.must_run("list web/ --keys-only"), "web/a\nweb/logs.conf\n");
+}
+
 #[test]
 fn commit_cannot_replace_the_tree_with_a_link() {
     let cluster = Cluster::start(1);
@@ -103,12 +126,17 @@ fn oversized_push_needs_a_flag() {
     let before = revision(node);
     shell.must_fail(PUSH, 1, &["nothing was written", "--allow-non-atomic"]);
     assert_eq!(revision(node), before);
-    shell.must_run(&format!("{PUSH} --allow-non-atomic"));
+    let (code, _, errors) = shell.run(&format!("{PUSH} --allow-non-atomic"));
+    let revert = format!("revert web/ --prefix --to {before}");
+    assert!(code == Some(0) && errors.contains(&format!("`raftkv {revert}`")), "{errors}");
     assert_eq!(revision(node), before + 2);
 
     // Unchanged files do not count.
     write_files(&site, &files(&[("small", "1")]));
     shell.must_run(PUSH);
+
+    shell.must_run(&format!("{revert} --yes"));
+    assert_eq!(block_on(node.client().count(&Range::Prefix(b"web/".into()))).unwrap(), 0);
 }
 
 #[test]
@@ -132,6 +160,25 @@ fn export_skips_unusable_keys_and_exits_1() {
     let errors = String::from_utf8(export.current_dir(&empty).output().unwrap().stderr).unwrap();
     assert!(errors.contains("working directory cannot be replaced"), "{errors}");
     shell.must_fail("export web/ --files other", 2, &["--prefix"]);
+}
+
+#[test]
+fn interrupted_export_leaves_no_file() {
+    if !require("strace, and the permission to use it", succeeds("strace -o /dev/null true")) {
+        return;
+    }
+    let cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster);
+    write_files(&shell.dir.join("site"), &Files::from_iter((0..300).map(|n| (n.to_string().into(), b"1".into()))));
+    shell.must_run(PUSH);
+
+    // Ctrl-C arrives during the fsyncs of a slow disk.
+    let mut export = command("strace");
+    export.args(["-f", "-o", "/dev/null", "-e", "inject=fsync:signal=INT:delay_exit=100000"]).arg(binary());
+    export.args(["export", "web/", "--prefix", "--files", "new/out", "--endpoints", &cluster.nodes[0].endpoint()]);
+    let status = export.current_dir(&shell.dir).status().unwrap();
+    assert_eq!(fs::read_dir(shell.dir.join("new")).unwrap().count(), 0);
+    assert_eq!(status.code(), Some(130));
 }
 
 /// A later push of such a directory would delete the keys that the export lacks.

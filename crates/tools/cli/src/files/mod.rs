@@ -38,6 +38,9 @@ impl Value {
 /// Returns the prefix that a command with `--files` has selected.
 pub fn prefix(ranges: &[Range]) -> Result<&[u8]> {
     match ranges {
+        [Range::Prefix(prefix)] if prefix.ends_with(b"//") => Err(CommandError::usage(
+            "the prefix for --files ends in //; remove one slash, or check for an empty variable",
+        )),
         [Range::Prefix(prefix)] if prefix.ends_with(b"/") => Ok(prefix),
         [Range::Prefix(prefix)] if !prefix.is_empty() => Err(CommandError::usage(
             "--files needs a prefix that ends in /, because for example web would also select webhooks/",

@@ -16,14 +16,29 @@ use crate::source::Contents;
 /// A few nested links to directories can multiply a small tree into billions of files.
 const DIRECTORY_LINKS_MAX: usize = 10_000;
 
-/// Returns a key for each file in `directory`, except for those in `.git`.
-pub fn read(directory: &Path, prefix: &[u8]) -> Result<Contents> {
+/// The content of a directory tree, without `.git`.
+pub struct Checkout {
+    /// A key for each file.
+    pub files: Contents,
+    /// The relative paths of the directories without entries. Git leaves one in the place of a
+    /// submodule that is not checked out.
+    pub empty_directories: Vec<PathBuf>,
+}
+
+pub fn read(directory: &Path, prefix: &[u8]) -> Result<Checkout> {
     let failed = |error| CommandError::File(format!("nothing was written; cannot import {error}"));
     let root = resolve_root(directory).map_err(at(directory)).map_err(failed)?;
-    let mut walk = Walk { root: &root, prefix, ancestors: Vec::new(), directory_links: 0, entries: Vec::new() };
+    let mut walk = Walk {
+        root: &root,
+        prefix,
+        ancestors: Vec::new(),
+        directory_links: 0,
+        entries: Vec::new(),
+        empty_directories: Vec::new(),
+    };
     walk.add_directory(&root, Path::new("")).map_err(failed)?;
     walk.entries.sort_by(|one, other| one.key.cmp(&other.key));
-    Ok(Contents::whole(walk.entries, 0))
+    Ok(Checkout { files: Contents::whole(walk.entries, 0), empty_directories: walk.empty_directories })
 }
 
 /// Returns the tree's path without symbolic links.
@@ -50,18 +65,21 @@ struct Walk<'a> {
     ancestors: Vec<PathBuf>,
     directory_links: usize,
     entries: Vec<ListEntry>,
+    empty_directories: Vec<PathBuf>,
 }
 
 impl Walk<'_> {
     /// Adds the files in `directory`, which the tree has under the path `relative`.
     fn add_directory(&mut self, directory: &Path, relative: &Path) -> io::Result<()> {
         self.ancestors.push(directory.to_owned());
+        let mut is_empty = true;
         for entry in fs::read_dir(directory).map_err(at(directory))? {
             let entry = entry.map_err(at(directory))?;
             // In a worktree or a submodule, `.git` is a file.
             if is_git(entry.file_name().as_bytes()) {
                 continue;
             }
+            is_empty = false;
             let relative = relative.join(entry.file_name());
             let mut path = entry.path();
             if entry.file_type().map_err(at(&path))?.is_symlink() {
@@ -72,6 +90,9 @@ impl Walk<'_> {
             } else {
                 self.add_file(&path, &relative).map_err(at(&path))?;
             }
+        }
+        if is_empty {
+            self.empty_directories.push(relative.to_owned());
         }
         self.ancestors.pop();
         Ok(())

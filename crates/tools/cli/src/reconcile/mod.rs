@@ -277,7 +277,7 @@ impl<'a> Reconcile<'a> {
     /// Writes the differences, and checks the result. If they fit into one transaction, it writes
     /// all or none. Otherwise it leaves out the keys that other clients have changed.
     pub async fn apply(&self, out: &mut Printer, plan: Plan<'a>) -> Result<()> {
-        let Plan { differences: mut planned, limits, counts, is_atomic, .. } = plan;
+        let Plan { differences: mut planned, limits, counts, is_atomic, reversible_to } = plan;
         if let Some(saved) = self.saved.filter(|_| !is_atomic) {
             // Other clients may have filled the history during the confirmation.
             let room_bytes = Limits::read(self.client, &self.ranges[0], saved.revision).await?.history_room_bytes;
@@ -297,7 +297,6 @@ impl<'a> Reconcile<'a> {
             }
             _ => Vec::new(),
         };
-        let is_guarded = !guards.is_empty();
         let is_fully_guarded = guards.len() > planned.equal.len();
         let mut writer = Writer::new(self.client, writes.len(), planned.revision, &operation).guarded_by(guards);
         // `verify` reports the keys that are not written.
@@ -313,10 +312,17 @@ impl<'a> Reconcile<'a> {
         drop(writer);
 
         let is_written = counts.total() > 0;
-        if let (true, [Range::Prefix(prefix)]) = (is_guarded && is_written, self.ranges) {
-            // Without the prefix, `undo` needs the permission to read all keys.
-            let undo = format!("raftkv undo {revision} --prefix {}", quote(&*String::from_utf8_lossy(prefix)));
-            warn(format_args!("wrote revision {revision}; to take it back, run `{undo}`"));
+        if let (true, Guarantee::WholeRange { .. }, [Range::Prefix(prefix)]) = (is_written, self.guarantee, self.ranges)
+        {
+            let prefix = quote(&*String::from_utf8_lossy(prefix));
+            if is_atomic {
+                // Without the prefix, `undo` needs the permission to read all keys.
+                let undo = format!("raftkv undo {revision} --prefix {prefix}");
+                warn(format_args!("wrote revision {revision}; to take it back, run `{undo}`"));
+            } else if let Some(before) = reversible_to {
+                let revert = format!("raftkv revert {prefix} --prefix --to {before}");
+                warn(format_args!("wrote several revisions; to take them back, run `{revert}`"));
+            }
         }
 
         // A later write of another client does not make a fully guarded change fail.
