@@ -244,3 +244,68 @@ impl WireOptions {
         WireOptions { node, rules, requests_max: 8192, peer_events_max: 4096, own_urls: Vec::new(), tls, metrics }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read;
+
+    use bytes::Bytes;
+    use raftkv_cluster::MemberId;
+
+    use super::*;
+    use crate::testing::TestCluster;
+    use crate::{LogPosition, Timestamp, WriteSnapshot};
+
+    /// Restricts joins from its first command on.
+    #[derive(Debug, PartialEq)]
+    struct Restriction(bool);
+
+    impl StateMachine for Restriction {
+        type Command<'a> = ();
+        type Output = ();
+
+        fn initial(_: u64) -> Self {
+            Restriction(false)
+        }
+
+        fn decode(_: &[u8]) -> Result<(), crate::Error> {
+            Ok(())
+        }
+
+        fn apply(&mut self, _: LogPosition, (): (), _: Timestamp) {
+            self.0 = true;
+        }
+
+        fn snapshot(&self) -> WriteSnapshot {
+            let byte = u8::from(self.0);
+            Box::new(move |out| out.write_all(&[byte]))
+        }
+
+        fn restore(_: u64, data: &mut dyn Read) -> Result<Self, crate::Error> {
+            let mut byte = [0];
+            data.read_exact(&mut byte)?;
+            Ok(Restriction(byte == [1]))
+        }
+
+        fn restricts_joins(&self) -> bool {
+            self.0
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lagging_member_admits_no_unlisted_machine() {
+        let mut cluster = TestCluster::<Restriction>::start(3);
+        let leader = cluster.leader().await;
+        let follower = MemberId(leader.0 % 3 + 1);
+        let policy = join_policy(cluster.handle(follower), false);
+        let has_certificate = false;
+        assert_eq!(policy(has_certificate).await, Ok(true));
+
+        cluster.isolate(follower);
+        cluster.handle(leader).write(Bytes::from_static(b"restrict")).await.unwrap();
+        assert!(policy(has_certificate).await.is_err());
+
+        cluster.reconnect(follower);
+        assert_eq!(policy(has_certificate).await, Ok(false));
+    }
+}

@@ -1,8 +1,8 @@
 //! Tests `watch --files`.
 
-use std::os::unix::fs::{MetadataExt, symlink};
+use std::os::unix::fs::{MetadataExt, chown, symlink};
 
-use rustix::process::Signal;
+use rustix::process::{Signal, geteuid};
 
 use super::*;
 use crate::harness::{binary, command, copy_dir, wait_for};
@@ -226,6 +226,22 @@ fn watcher_refuses_a_link_in_place_of_its_copies() {
     let watcher = Watcher::start(&cluster, &[]);
     watcher.wait_logged("is not a directory that this user owns");
     assert_eq!(read_files(&shell.dir.join("theirs")).unwrap(), theirs);
+}
+
+/// The owner of that directory could swap the files that the service reads.
+#[test]
+fn watcher_refuses_the_copies_of_another_user() {
+    if !require("root", geteuid().is_root()) {
+        return;
+    }
+    let cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster);
+    push(&shell, &[("a", "1")]);
+    let theirs = shell.dir.join(".config.raftkv");
+    fs::create_dir(&theirs).unwrap();
+    chown(&theirs, Some(1000), None).unwrap();
+    must_refuse(&cluster, &shell, "is not a directory that this user owns");
+    assert_eq!(copies(&shell), 0);
 }
 
 /// After a power cut, a file has its content only if it was synced, and its name only if its
