@@ -207,7 +207,7 @@ fn run_any_load(seed: u64, fault_millis: u64, keep_events: bool) -> RunResult {
 }
 
 /// Runs an integrity scenario for every fifth seed, and a backup, a startup and a gray scenario for
-/// every tenth, for `scripts/test mutants` and `scripts/test coverage`.
+/// every tenth, for generated mutants and for `scripts/test coverage`.
 fn run_mixed(seed: u64, fault_millis: u64, keep_events: bool) -> RunResult {
     #[cfg(feature = "backups")]
     if seed % 10 == 1 {
