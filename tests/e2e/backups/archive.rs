@@ -37,11 +37,16 @@ fn restore_from_inside_the_target_names_it() {
     let advice = format!("pass {}/ instead", text(&target));
     for part in [hour, &format!("{hour}/"), &archive] {
         shell.must_fail(&format!("restore {part} --data-dir new"), 1, &[&advice]);
-        shell.must_fail(&format!("get k --from {part}"), 3, &[&advice]);
+        for command in ["get k --from", "history --from", "list-backups"] {
+            shell.must_fail(&format!("{command} {part}"), 3, &[&advice]);
+        }
     }
 
     let backup = wait_status(&cluster.nodes[0], "last", Value::is_object);
-    let (code, _, notes) = shell.run(&format!("restore {} --data-dir new", backup["url"].as_str().unwrap()));
+    let (hour, name) = backup["url"].as_str().unwrap().rsplit_once('/').unwrap();
+    let mut inside = shell.clone();
+    inside.dir = hour.into();
+    let (code, _, notes) = inside.run(&format!("restore {name} --data-dir ../../new"));
     assert!(code == Some(0) && notes.contains("For the later ones, pass the directory"), "{notes}");
     assert_eq!(shell.must_run(&format!("get k --from {}/", text(&target))).trim_end(), "v");
 }

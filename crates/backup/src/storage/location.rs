@@ -9,6 +9,9 @@ use object_store::path::Path as Key;
 use percent_encoding::percent_decode_str;
 use raftkv_base::typed_path;
 
+use crate::Error;
+use crate::files::name::{FileName, is_hour_directory};
+
 /// S3's limit for the key of an object.
 const KEY_BYTES_MAX: usize = 1024;
 
@@ -50,6 +53,23 @@ impl Location {
             Some(_) => {
                 Err(format!("the URL has an unknown scheme; {FORMS}, and set the S3 server in AWS_ENDPOINT_URL"))
             }
+        }
+    }
+
+    /// Fails for an archive file or the directory of an hour, which only their whole target can
+    /// restore. Read as a target, that directory would lack the writes in its archive files.
+    pub(crate) fn reject_part_of_target(&self) -> Result<(), Error> {
+        let url = self.to_string();
+        let path = url.trim_end_matches('/');
+        let hour = match path.rsplit_once('/') {
+            Some((directory, _)) if FileName::from_url(path).is_some_and(|name| name.is_archive()) => directory,
+            _ => path,
+        };
+        match hour.rsplit_once('/') {
+            Some((target, name)) if is_hour_directory(name) => {
+                Err(Error::PartOfTarget { url: path.to_owned(), target: format!("{target}/") })
+            }
+            _ => Ok(()),
         }
     }
 

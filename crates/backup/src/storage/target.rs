@@ -43,6 +43,7 @@ macro_rules! dispatch {
 
 impl Target {
     pub async fn open(location: &Location, retries: Retries) -> Result<Self, Error> {
+        location.reject_part_of_target()?;
         Ok(match location {
             #[cfg(any(debug_assertions, feature = "testing"))]
             Location::Path(path) if crate::testing::is_mounted(path) => Target::Memory(crate::testing::mounted()),

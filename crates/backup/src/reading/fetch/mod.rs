@@ -15,6 +15,7 @@ mod verification;
 use std::path::Path;
 
 use futures_util::TryStreamExt;
+use raftkv_base::typed_path;
 use raftkv_store::backup::{PastChange, State};
 use raftkv_store::moment::{self, Moment};
 
@@ -24,7 +25,7 @@ pub use self::verification::BackupVerification;
 use super::catalog::Catalog;
 use super::local::{LocalBackup, LocalChain, LocalFile};
 use super::timelines;
-use crate::files::name::{FileKind, FileName, is_hour_directory};
+use crate::files::name::{FileKind, FileName};
 use crate::formats::archive;
 use crate::formats::encryption::Identities;
 use crate::listing::compare;
@@ -65,7 +66,7 @@ enum RestoreSource<'a> {
 
 impl<'a> RestoreSource<'a> {
     async fn resolve(location: &'a Location, notify: fn(String)) -> Result<Self, Error> {
-        reject_part_of_target(location)?;
+        location.reject_part_of_target()?;
         let retries = Retries::Long(notify);
         Ok(match location {
             Location::Path(path) if path.is_dir() => RestoreSource::Target(Target::open(location, retries).await?),
@@ -75,23 +76,6 @@ impl<'a> RestoreSource<'a> {
                 (bucket, None) => RestoreSource::Target(Target::Bucket(bucket)),
             },
         })
-    }
-}
-
-/// Fails for an archive file or the directory of an hour, which only their whole target can restore.
-/// Read as a target, that directory would silently lack the writes in its archive files.
-fn reject_part_of_target(location: &Location) -> Result<(), Error> {
-    let url = location.to_string();
-    let path = url.trim_end_matches('/');
-    let hour = match path.rsplit_once('/') {
-        Some((directory, _)) if FileName::from_url(path).is_some_and(|name| name.is_archive()) => directory,
-        _ => path,
-    };
-    match hour.rsplit_once('/') {
-        Some((target, name)) if is_hour_directory(name) => {
-            Err(Error::PartOfTarget { url: path.to_owned(), target: format!("{target}/") })
-        }
-        _ => Ok(()),
     }
 }
 
@@ -302,7 +286,7 @@ impl Fetch<'_> {
         if self.until.is_some() {
             return Err(if file.path().exists() { Error::OneMoment(file.url) } else { Error::Missing(file.url) });
         }
-        let url = file.url.to_string_lossy();
+        let url = typed_path::shown(&file.url).display().to_string();
         if FileName::from_url(&url).is_some_and(|name| name.kind != FileKind::Manual) {
             (self.notify)(format!(
                 "{url} has no writes after its own time. For the later ones, pass the directory or URL in the \
