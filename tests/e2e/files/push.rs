@@ -93,8 +93,9 @@ fn missing_submodule_keeps_its_keys() {
     let (site, before) = (shell.dir.join("site"), revision(node));
     fs::remove_file(site.join("vendor/module/b")).unwrap();
     write_files(&site, &files(&[("a", "2")]));
-    shell.must_fail(PUSH, 1, &["site/vendor/module is empty", "submodule"]);
+    shell.must_fail(PUSH, 1, &["web/vendor/module/ is empty", "submodule"]);
     assert_eq!(revision(node), before);
+    shell.must_run(&format!("{PUSH} --exclude web/vendor/module/b"));
 
     // An empty directory without keys does no harm.
     fs::create_dir(site.join("logs")).unwrap();

@@ -1,17 +1,14 @@
 //! `raftkv import`.
 
 use std::ffi::{OsStr, OsString};
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use raftkv_base::counted;
 use raftkv_base::message::quote;
 use raftkv_client::{Client, Range};
 
 use super::{ClientCommand, CommandError, Printer, Result};
 use crate::error::warn;
-use crate::files::read::Checkout;
 use crate::reconcile::{Guarantee, Reconcile, ReconcileOptions};
 use crate::source::{BackupAccess, Completeness, Contents};
 use crate::{files, keys};
@@ -76,8 +73,7 @@ impl ClientCommand for Import {
         let ranges = [Range::Prefix(self.prefix.clone().unwrap_or_default().into_bytes())];
         let (source, guarantee) = match (&self.files, &self.source) {
             (Some(directory), _) => {
-                let source = self.read_files(client, directory, &ranges).await?;
-                (source, Guarantee::WholeRange { allows_split: self.allow_non_atomic })
+                (read_files(directory, &ranges)?, Guarantee::WholeRange { allows_split: self.allow_non_atomic })
             }
             (None, Some(url)) => (self.read_keys(url, &ranges).await?, Guarantee::EachKey),
             (None, None) => unreachable!("clap requires one of them"),
@@ -103,35 +99,6 @@ impl ClientCommand for Import {
 }
 
 impl Import {
-    /// Reads a directory tree, and fails if it looks like an incomplete checkout.
-    async fn read_files(&self, client: &Client, directory: &Path, ranges: &[Range]) -> Result<Contents> {
-        let prefix = files::prefix(ranges)?;
-        let Checkout { files, empty_directories } = files::read::read(directory, prefix)?;
-        if files.entries.is_empty() {
-            return Err(CommandError::Failed(format!(
-                "nothing was written, because {} has no files; check the checkout, or use `raftkv del` to delete all \
-                 keys",
-                directory.display()
-            )));
-        }
-        if !self.delete {
-            return Ok(files);
-        }
-
-        for empty in empty_directories {
-            let keys = client.count(&Range::Prefix([prefix, empty.as_os_str().as_bytes(), b"/"].concat())).await?;
-            if keys > 0 {
-                return Err(CommandError::Failed(format!(
-                    "nothing was written, because {} is empty, but has {} in the cluster. If it is a Git submodule, \
-                     check it out. To delete its keys, remove the directory",
-                    directory.join(empty).display(),
-                    counted(keys, "key")
-                )));
-            }
-        }
-        Ok(files)
-    }
-
     async fn read_keys(&self, url: &OsStr, ranges: &[Range]) -> Result<Contents> {
         let name = url.to_string_lossy();
         if name.starts_with("http://") || name.starts_with("https://") {
@@ -175,4 +142,15 @@ fn suggest_files(error: CommandError, source: &OsStr) -> CommandError {
         "{error}. To import each file of the directory as a key, use --files {} with a --prefix",
         quote(directory)
     ))
+}
+
+fn read_files(directory: &Path, ranges: &[Range]) -> Result<Contents> {
+    let source = files::read::read(directory, files::prefix(ranges)?)?;
+    if source.entries.is_empty() {
+        return Err(CommandError::Failed(format!(
+            "nothing was written, because {} has no files; check the checkout, or use `raftkv del` to delete all keys",
+            directory.display()
+        )));
+    }
+    Ok(source)
 }

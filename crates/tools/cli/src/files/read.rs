@@ -16,16 +16,8 @@ use crate::source::Contents;
 /// A few nested links to directories can multiply a small tree into billions of files.
 const DIRECTORY_LINKS_MAX: usize = 10_000;
 
-/// The content of a directory tree, without `.git`.
-pub struct Checkout {
-    /// A key for each file.
-    pub files: Contents,
-    /// The relative paths of the directories without entries. Git leaves one in the place of a
-    /// submodule that is not checked out.
-    pub empty_directories: Vec<PathBuf>,
-}
-
-pub fn read(directory: &Path, prefix: &[u8]) -> Result<Checkout> {
+/// Returns a key for each file in `directory`, except for those in `.git`.
+pub fn read(directory: &Path, prefix: &[u8]) -> Result<Contents> {
     let failed = |error| CommandError::File(format!("nothing was written; cannot import {error}"));
     let root = resolve_root(directory).map_err(at(directory)).map_err(failed)?;
     let mut walk = Walk {
@@ -38,7 +30,7 @@ pub fn read(directory: &Path, prefix: &[u8]) -> Result<Checkout> {
     };
     walk.add_directory(&root, Path::new("")).map_err(failed)?;
     walk.entries.sort_by(|one, other| one.key.cmp(&other.key));
-    Ok(Checkout { files: Contents::whole(walk.entries, 0), empty_directories: walk.empty_directories })
+    Ok(Contents { empty_directories: walk.empty_directories, ..Contents::whole(walk.entries, 0) })
 }
 
 /// Returns the tree's path without symbolic links.
@@ -65,7 +57,7 @@ struct Walk<'a> {
     ancestors: Vec<PathBuf>,
     directory_links: usize,
     entries: Vec<ListEntry>,
-    empty_directories: Vec<PathBuf>,
+    empty_directories: Vec<Vec<u8>>,
 }
 
 impl Walk<'_> {
@@ -92,7 +84,7 @@ impl Walk<'_> {
             }
         }
         if is_empty {
-            self.empty_directories.push(relative.to_owned());
+            self.empty_directories.push([self.prefix, relative.as_os_str().as_bytes(), b"/"].concat());
         }
         self.ancestors.pop();
         Ok(())

@@ -177,6 +177,7 @@ impl<'a> Reconcile<'a> {
         let needed_revision = self.saved.map_or(found.revision, |saved| saved.revision);
         let limits = Limits::read(self.client, &self.ranges[0], needed_revision).await?;
         self.options.check_excludes(found.writes.iter().chain(&found.excluded).map(Difference::key))?;
+        self.check_empty_directories(&found.writes)?;
         let pieces_max = if self.saved.is_some() { VALUE_PIECES_MAX } else { 1 };
         let fits = |write: &Difference<'_>| write.fits(pieces_max * limits.value_bytes_max);
         let oversized = Vec::from_iter(found.writes.extract_if(.., |write| !fits(write)));
@@ -223,6 +224,22 @@ impl<'a> Reconcile<'a> {
             return Ok(None);
         }
         Ok(Some(Plan { differences: found, limits, counts, is_atomic, reversible_to }))
+    }
+
+    /// Fails if `writes` would delete the keys of an empty directory. Git leaves one in the place of
+    /// a submodule that is not checked out.
+    fn check_empty_directories(&self, writes: &[Difference<'_>]) -> Result<()> {
+        for prefix in &self.source.empty_directories {
+            let first = writes.partition_point(|write| write.key() < prefix.as_slice());
+            if writes.get(first).is_some_and(|write| write.key().starts_with(prefix)) {
+                return Err(CommandError::Failed(format!(
+                    "nothing was written, because the directory for {} is empty. If it is a Git submodule, check it \
+                     out. To delete its keys, remove the directory",
+                    escape_line(prefix)
+                )));
+            }
+        }
+        Ok(())
     }
 
     async fn compare(&self) -> Result<Differences<'a>, Error> {

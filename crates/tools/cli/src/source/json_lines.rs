@@ -140,7 +140,7 @@ pub fn read(input: impl BufRead, is_wanted: impl Fn(&[u8]) -> bool) -> io::Resul
     if let Some(pair) = entries.windows(2).find(|pair| pair[0].key == pair[1].key) {
         return Err(io::Error::other(format!("it has the key \"{}\" twice", pair[0].key.escape_ascii())));
     }
-    Ok(Contents { entries, ttls, revision: 0, is_etcd: false, scope: digest.scope(last_marker) })
+    Ok(Contents { ttls, scope: digest.scope(last_marker), ..Contents::whole(entries, 0) })
 }
 
 struct Line {

@@ -54,6 +54,8 @@ pub struct Contents {
     /// Whether the source is a snapshot of etcd.
     pub is_etcd: bool,
     pub scope: Scope,
+    /// The key prefix of each empty directory, if the source is a directory tree.
+    pub empty_directories: Vec<Vec<u8>>,
 }
 
 /// The key ranges that a source covers completely.
@@ -85,7 +87,7 @@ impl Contents {
     /// Returns the contents of a source that is a whole store.
     pub fn whole(entries: Vec<ListEntry>, revision: u64) -> Self {
         let scope = Scope::Complete(vec![Range::Prefix(Vec::new())]);
-        Contents { entries, ttls: BTreeMap::new(), revision, is_etcd: false, scope }
+        Contents { entries, ttls: BTreeMap::new(), revision, is_etcd: false, scope, empty_directories: Vec::new() }
     }
 
     /// Fails if the source is not complete.
