@@ -286,11 +286,13 @@ impl Fetch<'_> {
         if self.until.is_some() {
             return Err(if file.path().exists() { Error::OneMoment(file.url) } else { Error::Missing(file.url) });
         }
-        let url = typed_path::shown(&file.url).display().to_string();
-        if FileName::from_url(&url).is_some_and(|name| name.kind != FileKind::Manual) {
+        // The absolute path includes the directory of the hour.
+        let name = FileName::from_url(&typed_path::shown(&file.url).to_string_lossy());
+        if name.is_some_and(|name| name.kind != FileKind::Manual) {
             (self.notify)(format!(
-                "{url} has no writes after its own time. For the later ones, pass the directory or URL in the \
-                 cluster's --backup-to instead"
+                "{} has no writes after its own time. For the later ones, pass the directory or URL in the \
+                 cluster's --backup-to instead",
+                file.url.display()
             ));
         }
         // A special file, such as a pipe, is never decrypted, so it counts as plaintext.
