@@ -623,6 +623,12 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         if let Some(mut child) = self.process.take() {
+            // A test that fails with a refused connection would not show that its member has exited.
+            if std::thread::panicking()
+                && let Ok(Some(status)) = child.try_wait()
+            {
+                eprintln!("node {} has ended with {status}:\n{}", self.id, self.log());
+            }
             child.kill().and_then(|()| child.wait()).ok();
         }
     }
