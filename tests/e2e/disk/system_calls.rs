@@ -59,8 +59,7 @@ fn member_relies_only_on_synced_files_and_names() {
         let log_from = |node: &Node| node.status()?["snapshot"]["log_from"].as_u64();
         (log_from(first).min(log_from(second)) > missed).then_some(())
     });
-    traced.start();
-    traced.wait_logged("snapshot installed", 1);
+    traced.start_with_snapshot();
     traced.wait_ready();
     write(traced, 100);
 

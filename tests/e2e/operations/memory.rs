@@ -37,8 +37,7 @@ fn full_store_stays_within_256_mib() {
     assert_eq!(cluster.nodes[follower].stop(), Some(0));
     assert_eq!(send("DELETE", "/v1/kv?all=true", "").status, 200);
     assert_eq!(fill(&cluster), keys);
-    cluster.nodes[follower].start();
-    cluster.nodes[follower].wait_logged("snapshot installed", 1);
+    cluster.nodes[follower].start_with_snapshot();
 
     assert!(send("GET", "/v1/backup", "").body.len() > keys * value.len());
     assert!(send("POST", "/v3/kv/range", r#"{"key":"aw==","range_end":"bA=="}"#).body.len() > keys * value.len());

@@ -224,9 +224,7 @@ fn follower_catches_up_despite_corrupt_snapshots() {
         flip_bit(&mut bytes);
         fs::write(&file, bytes).unwrap();
     }
-    let installed = cluster.nodes[lagging].log().matches("snapshot installed").count();
-    cluster.nodes[lagging].start();
-    cluster.nodes[lagging].wait_logged("snapshot installed", installed + 1);
+    cluster.nodes[lagging].start_with_snapshot();
     cluster.nodes[lagging].wait_ready();
     cluster.must_agree();
     cluster.must_hold(&acknowledged);

@@ -340,6 +340,14 @@ impl Node {
         self.start_command(server);
     }
 
+    /// Starts the member, and waits until it has installed a snapshot. The log also has the lines of
+    /// its earlier processes, which may have lagged enough to get one.
+    pub fn start_with_snapshot(&mut self) {
+        let earlier = self.log().matches("snapshot installed").count();
+        self.start();
+        self.wait_logged("snapshot installed", earlier + 1);
+    }
+
     /// Starts `server` as the process of this member.
     pub fn start_command(&mut self, mut server: Command) {
         assert!(self.process.is_none(), "node {} is already running", self.id);

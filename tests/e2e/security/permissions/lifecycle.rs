@@ -17,8 +17,7 @@ fn users_and_tokens_survive_snapshots_and_restarts() {
     for _ in 0..50 {
         root.must("PUT", "/late", &"v".repeat(1000));
     }
-    secured.cluster.nodes[2].start();
-    secured.cluster.nodes[2].wait_logged("snapshot installed", 1);
+    secured.cluster.nodes[2].start_with_snapshot();
     for restarts in [false, true] {
         if restarts {
             secured.cluster.nodes.iter_mut().for_each(Node::kill);
