@@ -22,8 +22,11 @@ const STRACE: &str = "strace -D -f --seccomp-bpf -z -y -xx -s 2048 -A -e signal=
 
 /// The value of the n-th write begins with this, and the byte n.
 const MARKER: &[u8] = b"traced write ";
-/// The type and the length of the record for a compaction. Its index follows.
+/// The type and the length of the record for a compaction. Its index, its term and the last index
+/// follow.
 const COMPACTED: &[u8] = b"\x06\x18\0\0\0";
+/// This test's indexes and terms stay far below this.
+const INDEX_MAX: u64 = 1 << 16;
 
 #[test]
 #[ignore = "slow"]
@@ -74,6 +77,7 @@ fn member_relies_only_on_synced_files_and_names() {
     let mut disk = Disk { data_dir: traced.dir.canonicalize().unwrap(), ..Disk::default() };
     fs::read_to_string(&trace).unwrap().lines().for_each(|line| disk.apply(line));
     assert_eq!(disk.acknowledged, writes);
+    assert!(Some(disk.compacted) > missed, "the trace has no compaction after {missed:?}");
     assert!(disk.released_segments >= 2 && disk.files.iter().any(|path| is_set_aside(path)), "{:?}", disk.files);
     disk.files.iter().filter(|path| is_final(path)).for_each(|path| disk.require_name(path, "the exit"));
 }
@@ -139,8 +143,8 @@ impl Disk {
             for [number] in following(&frames, MARKER) {
                 self.values.entry(number).or_insert(Value { file: file.clone(), is_synced: false });
             }
-            for index in following(&frames, COMPACTED) {
-                self.compacted = self.compacted.max(u64::from_le_bytes(index));
+            for index in following(&frames, COMPACTED).into_iter().filter_map(compacted_index) {
+                self.compacted = self.compacted.max(index);
                 self.require_snapshot("a compaction");
             }
         }
@@ -209,6 +213,13 @@ impl Disk {
         let needed = self.compacted;
         assert!(newest.unwrap_or(1) >= needed, "{by} needs a snapshot at {needed}, but only {newest:?} is durable");
     }
+}
+
+/// Returns the index in the body of a compaction's record, or `None` if these are other bytes. Any
+/// field with the number 6,150 begins like that record.
+fn compacted_index(body: [u8; 24]) -> Option<u64> {
+    let [index, term, last] = [0, 1, 2].map(|field| u64::from_le_bytes(body.as_chunks().0[field]));
+    (index <= last && last < INDEX_MAX && term < INDEX_MAX).then_some(index)
 }
 
 /// Whether these bytes are the response to a client's write. Responses to peers have no revision.
