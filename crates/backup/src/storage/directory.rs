@@ -71,9 +71,16 @@ impl BackupDirectory {
     /// Fails if the directory has recently disappeared, or its file system is no longer mounted.
     /// Both are noticed only in comparison with an earlier call.
     pub async fn check_reachable(&self) -> Result<(), Error> {
+        self.exists().await.map(drop)
+    }
+
+    /// Like [`Self::check_reachable`], and returns whether the directory exists.
+    async fn exists(&self) -> Result<bool, Error> {
         let path = self.path.clone();
         let presence = self.step("open", &self.path, move || Presence::of(&path)).await?;
-        self.last_seen.lock().update(presence).map_err(|error| Error::file("open", &self.path, error))
+        let exists = presence.exists;
+        self.last_seen.lock().update(presence).map_err(|error| Error::file("open", &self.path, error))?;
+        Ok(exists)
     }
 
     /// Lists files, including those in the hourly subdirectories. A directory that does not exist
@@ -176,15 +183,10 @@ impl BackupDirectory {
 
     /// Creates the directory of a file if it is missing, and returns it.
     async fn create_parent(&self, path: &Path) -> Result<PathBuf, Error> {
-        self.check_reachable().await?;
+        let is_new = !self.exists().await?;
+        let root = self.path.clone();
         let directory = path.parent().expect("a file is in a directory").to_owned();
-        let create = move || {
-            if !directory.exists() {
-                DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
-                File::open(directory.join(".."))?.sync_all()?;
-            }
-            Ok(directory)
-        };
+        let create = move || create_directory(&directory, &root, is_new).map(|()| directory);
         self.step("create", path, create).await
     }
 
@@ -283,6 +285,20 @@ fn next_names(entries: &mut ReadDir) -> io::Result<Vec<OsString>> {
     entries.take(STEP_NAMES).map(|entry| Ok(entry?.file_name())).collect()
 }
 
+/// Creates `directory`, which is the target's `root` or one of its subdirectories.
+///
+/// The root is created only if it `is_new`. Otherwise it may have disappeared since it was checked,
+/// and an empty one in its place would make all backups count as lost.
+fn create_directory(directory: &Path, root: &Path, is_new: bool) -> io::Result<()> {
+    if directory.exists() || (directory == root && !is_new) {
+        return Ok(());
+    }
+    match DirBuilder::new().recursive(is_new).mode(0o700).create(directory) {
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
+        Ok(()) | Err(_) => File::open(directory.join(".."))?.sync_all(),
+    }
+}
+
 /// Returns the sizes of the next few files in a directory. An hourly subdirectory is listed
 /// completely.
 fn next_sizes(directory: &Path, names: &mut impl Iterator<Item = String>) -> io::Result<Vec<(String, u64)>> {
@@ -322,5 +338,23 @@ fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         other => other.map(Some),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn root_that_has_just_disappeared_stays_away() {
+        let parent = tempfile::tempdir().unwrap();
+        let root = parent.path().join("backups");
+        let hour = root.join("hour");
+        create_directory(&root, &root, false).unwrap();
+        assert_eq!(create_directory(&hour, &root, false).unwrap_err().kind(), io::ErrorKind::NotFound);
+        assert!(!root.exists());
+
+        create_directory(&hour, &root, true).unwrap();
+        assert!(hour.exists());
     }
 }

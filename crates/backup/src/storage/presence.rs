@@ -18,7 +18,7 @@ const ABSENCE_MAX: Duration = Duration::from_secs(20);
 
 /// What is at the path of the directory now.
 pub struct Presence {
-    exists: bool,
+    pub exists: bool,
     /// The root of the file system to which a new file would go.
     mount_point: PathBuf,
 }
