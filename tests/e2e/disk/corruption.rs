@@ -11,7 +11,7 @@ use raftkv_wal::frame_ranges;
 
 use crate::disk::data_directory::{Content, Directory};
 use crate::harness::{Cluster, Node, free_port, run, wait_for};
-use crate::requirements::{require, succeeds};
+use crate::requirements::require_strace;
 
 const FLAGS: &[&str] = &["--tick=10ms", "--max-value-bytes=4MiB", "--snapshot-count=12", "--snapshot-log-bytes=256MiB"];
 const FIRST_SEGMENT: &str = "wal/0000000000000001.wal";
@@ -204,7 +204,7 @@ fn directory_of_waiting_member_has_nothing_to_export() {
 
 #[test]
 fn unusable_data_directory_gets_a_remedy() {
-    if !require("strace, and the permission to use it", succeeds("strace -o /dev/null true")) {
+    if !require_strace() {
         return;
     }
     let mut cluster = Cluster::with_flags(1, &[]);
@@ -227,7 +227,7 @@ fn unusable_data_directory_gets_a_remedy() {
 /// A loose cable causes the same error as a bad sector, so the member must keep its files.
 #[test]
 fn read_error_names_the_file_and_starts_no_repair() {
-    if !require("strace, and the permission to use it", succeeds("strace -o /dev/null true")) {
+    if !require_strace() {
         return;
     }
     let mut cluster = Cluster::with_flags(1, &["--snapshot-count=2"]);

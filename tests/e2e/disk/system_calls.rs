@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use raftkv_test_support::segments::{SECTOR_BYTES, flip, segments};
 
 use crate::harness::{Cluster, Node, run, wait_for};
-use crate::requirements::{require, succeeds};
+use crate::requirements::require_strace;
 
 /// The tracer detaches itself, so that signals reach the member. It prints each successful call
 /// when that returns, with the paths of its files, and all strings in hexadecimal.
@@ -31,7 +31,7 @@ const INDEX_MAX: u64 = 1 << 16;
 #[test]
 #[ignore = "slow"]
 fn member_relies_only_on_synced_files_and_names() {
-    if !require("strace, and the permission to use it", succeeds("strace -o /dev/null true")) {
+    if !require_strace() {
         return;
     }
     let mut cluster =

@@ -6,7 +6,7 @@ use raftkv_client::Range;
 
 use super::*;
 use crate::harness::{binary, command, stdout_of};
-use crate::requirements::{require, succeeds};
+use crate::requirements::require_strace;
 
 #[test]
 fn push_is_one_revision_that_undo_takes_back() {
@@ -165,7 +165,7 @@ fn export_skips_unusable_keys_and_exits_1() {
 
 #[test]
 fn interrupted_export_leaves_no_file() {
-    if !require("strace, and the permission to use it", succeeds("strace -o /dev/null true")) {
+    if !require_strace() {
         return;
     }
     let cluster = Cluster::start(1);

@@ -6,7 +6,7 @@ use rustix::process::{Signal, geteuid};
 
 use super::*;
 use crate::harness::{binary, command, copy_dir, wait_for};
-use crate::requirements::{require, succeeds};
+use crate::requirements::{require, require_strace};
 
 const WATCH: &str = "watch web/ --prefix --files config";
 
@@ -248,7 +248,7 @@ fn watcher_refuses_the_copies_of_another_user() {
 /// directory was synced.
 #[test]
 fn copy_is_durable_before_the_link_leads_to_it() {
-    if !require("strace, and the permission to use it", succeeds("strace -o /dev/null true")) {
+    if !require_strace() {
         return;
     }
     let cluster = Cluster::start(1);

@@ -65,6 +65,10 @@ pub fn require_terminal() -> bool {
     require("script from util-linux", succeeds("script -qec true /dev/null"))
 }
 
+pub fn require_strace() -> bool {
+    require("strace, and the permission to use it", succeeds("strace -o /dev/null true"))
+}
+
 pub fn require_path(path: &str) -> bool {
     require(path, Path::new(path).exists())
 }
