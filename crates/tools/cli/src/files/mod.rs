@@ -3,6 +3,7 @@
 //!
 //! A key is the prefix and a file's relative path, and its value is the file's content.
 
+pub mod executables;
 mod manifest;
 pub mod mirror;
 pub mod names;

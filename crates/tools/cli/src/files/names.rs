@@ -9,9 +9,12 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use super::{Keys, Value};
+use super::{Keys, Value, executables};
 use crate::error::warn;
 use crate::printer::escape_line;
+
+/// The directory in which a watcher keeps its state.
+pub const STATE_DIRECTORY: &str = ".raftkv";
 
 /// The longest file name on the common file systems.
 const PART_BYTES_MAX: usize = 255;
@@ -32,6 +35,8 @@ pub enum Unusable {
     Dots,
     #[error("its path has the part .git")]
     Git,
+    #[error("its path has the part {STATE_DIRECTORY}")]
+    StateDirectory,
     #[error("its path has a NUL byte")]
     Nul,
     #[error("its path exceeds {PATH_BYTES_MAX} bytes, or a part exceeds {PART_BYTES_MAX}")]
@@ -51,6 +56,7 @@ impl SafePath {
                 b"" => return Err(Unusable::EmptyPart),
                 b"." | b".." => return Err(Unusable::Dots),
                 _ if is_git(part) => return Err(Unusable::Git),
+                _ if is_reserved(part) => return Err(Unusable::StateDirectory),
                 _ if part.contains(&0) => return Err(Unusable::Nul),
                 _ if part.len() > PART_BYTES_MAX || name.len() > PATH_BYTES_MAX => return Err(Unusable::TooLong),
                 _ => {}
@@ -79,6 +85,11 @@ pub fn is_git(part: &[u8]) -> bool {
     part.eq_ignore_ascii_case(b".git")
 }
 
+/// Returns whether a file name belongs to Git or to a watcher, and is thus never part of a tree.
+pub fn is_reserved(part: &[u8]) -> bool {
+    is_git(part) || part.eq_ignore_ascii_case(STATE_DIRECTORY.as_bytes())
+}
+
 /// The files for some keys, and the keys that get none.
 #[derive(Debug, Default)]
 pub struct Tree {
@@ -93,7 +104,7 @@ impl Tree {
     /// use. In a tie, `a/b` wins. The result depends only on the keys, and is thus the same on all
     /// machines.
     pub fn new(keys: &Keys) -> Self {
-        let mut oldest_first = Vec::from_iter(keys);
+        let mut oldest_first = Vec::from_iter(keys.iter().filter(|(name, _)| *name != executables::NAME));
         oldest_first.sort_by_key(|(name, value)| (value.create_revision, Reverse(*name)));
 
         let mut tree = Tree::default();
