@@ -1,5 +1,6 @@
 //! Tests `import --files`, `export --files` and `watch --files`.
 
+mod checkout;
 mod nginx;
 mod push;
 mod watch;

@@ -32,7 +32,7 @@ fn push_is_one_revision_that_undo_takes_back() {
     push(&shell, &[("0", "a file instead of a directory")]);
     assert_eq!(revision(node), before + 2);
     write_files(&shell.dir.join("site"), &files(&[("0", "edited\n")]));
-    assert!(shell.must_run(&format!("{PUSH} --dry-run")).contains("edited"));
+    assert!(shell.must_run(&format!("{PUSH} --dry-run --diff")).contains("edited"));
 
     shell.must_run(&format!("undo {} --yes", before + 2));
     shell.must_run("export web/ --prefix --files out");
@@ -68,7 +68,8 @@ fn bad_tree_fails_before_any_write() {
         ("missing", "cannot be resolved"),
     ] {
         symlink(target, &link).unwrap();
-        shell.must_fail(PUSH, 3, &["d/link", why]);
+        shell.must_fail(PUSH, 3, &["--exclude web/d/link", why]);
+        shell.must_run(&format!("{PUSH} --dry-run --exclude web/d/link"));
         fs::remove_file(&link).unwrap();
     }
     stdout_of(command("mkfifo").arg(&link));
@@ -82,6 +83,90 @@ fn bad_tree_fails_before_any_write() {
     symlink("d", site.join("e")).unwrap();
     shell.must_run(&format!("{PUSH} --exclude web/huge"));
     assert_eq!(shell.must_run("list web/ --keys-only"), "web/d/a\nweb/d/link\nweb/e/a\nweb/e/link\n");
+}
+
+#[test]
+fn push_that_must_skip_a_key_writes_nothing() {
+    let cluster = Cluster::start(1);
+    let (shell, node) = (Shell::new(&cluster), &cluster.nodes[0]);
+    push(&shell, &[("a", "old"), ("b", "old")]);
+    write_files(&shell.dir.join("site"), &files(&[("a", "new"), ("b", "new")]));
+    put(node, "web/extra", "1");
+    shell.must_fail("import --files site --prefix web/", 1, &["nothing was written", "--delete"]);
+    shell.must_run("put web/b override --ttl 1h");
+    shell.must_fail(PUSH, 1, &["nothing was written", "TTL"]);
+    assert_eq!(node.must_get("web/a"), b"old");
+    shell.must_run(&format!("{PUSH} --exclude-leased"));
+    assert_eq!(shell.must_run("list web/"), "web/a\tnew\nweb/b\toverride\n");
+}
+
+#[test]
+fn preview_has_sizes_instead_of_contents() {
+    let cluster = Cluster::start(1);
+    let (shell, node) = (Shell::new(&cluster), &cluster.nodes[0]);
+    push(&shell, &[("site.key", "old secret")]);
+    let before = revision(node);
+    write_files(&shell.dir.join("site"), &files(&[("site.key", "newer secret")]));
+    let summary = "dry run: 0 created, 1 updated, 0 deleted\n";
+    let preview = shell.must_run(&format!("{PUSH} --dry-run"));
+    assert_eq!(preview, format!("update\tweb/site.key\t(10 bytes) -> (12 bytes)\n{summary}"));
+    let json = shell.must_run(&format!("{PUSH} --dry-run -o json"));
+    assert!(json.contains(r#""bytes":12"#) && !json.contains("secret"), "{json}");
+
+    shell.must_run(PUSH);
+    let preview = shell.must_run(&format!("revert web/ --prefix --to {before} --dry-run --no-diff"));
+    assert_eq!(preview, format!("update\tweb/site.key\t(12 bytes) -> (10 bytes)\n{summary}"));
+}
+
+/// A script waits until the servers have reached the revision that the import prints.
+#[test]
+fn repeated_push_prints_the_revision_of_the_first() {
+    let cluster = Cluster::start(1);
+    let (shell, node) = (Shell::new(&cluster), &cluster.nodes[0]);
+    let repeat = || {
+        put(node, "other", "1");
+        let summary = shell.must_run(&format!("{PUSH} -o json"));
+        serde_json::from_str::<serde_json::Value>(&summary).unwrap()["revision"].as_u64().unwrap()
+    };
+    push(&shell, &[("a", "1"), ("b", "1")]);
+    let created = revision(node);
+    push(&shell, &[("a", "1")]);
+    assert_eq!(repeat(), created + 1);
+    shell.must_run(&format!("compact {}", revision(node)));
+    assert_eq!(repeat(), created);
+}
+
+#[test]
+fn odd_names_stay_text_in_messages() {
+    let cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster);
+    let site = shell.dir.join("site");
+    write_files(&site, &files(&[("a\nforged", "1")]));
+    let (_, printed, errors) = shell.run("import --files site --prefix=-web/");
+    assert_eq!(printed, "create\t-web/a\\nforged\n1 created, 0 updated, 0 deleted\n");
+    let undo = errors.split('`').nth(1).unwrap().strip_prefix("raftkv ").unwrap();
+    assert!(shell.must_run(&format!("{undo} --yes")).ends_with("1 deleted\n"));
+
+    symlink("missing", site.join("b\nforged")).unwrap();
+    assert_eq!(shell.must_fail(PUSH, 3, &["b\\nforged"]).lines().count(), 1);
+}
+
+#[test]
+fn overwrite_beyond_the_history_asks_first() {
+    let mut cluster = Cluster::with_flags(1, &["--history-bytes=32MiB"]);
+    cluster.start_all();
+    let (shell, node) = (Shell::new(&cluster), &cluster.nodes[0]);
+    let tree = |content: &[u8]| Files::from_iter((0..34).map(|n| (n.to_string().into(), content.to_vec())));
+    let import = "import --files site --prefix web/ --allow-non-atomic --timeout 30s";
+    write_files(&shell.dir.join("site"), &tree(&vec![b'x'; 1 << 20]));
+    shell.must_run(import);
+
+    // This is one small transaction, but the history cannot hold the values that it replaces.
+    write_files(&shell.dir.join("site"), &tree(b"small"));
+    shell.must_fail(import, 2, &["overwriting 34 values", "--yes"]);
+    assert_eq!(node.must_get("web/0").len(), 1 << 20);
+    shell.must_run(&format!("{import} --yes"));
+    assert_eq!(node.must_get("web/0"), b"small");
 }
 
 /// A clone without `--recursive` has an empty directory in the place of each submodule.

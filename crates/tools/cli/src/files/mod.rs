@@ -4,10 +4,12 @@
 //! A key is the prefix and a file's relative path, and its value is the file's content.
 
 pub mod executables;
+mod git;
 mod manifest;
 pub mod mirror;
 pub mod names;
-pub mod read;
+pub mod push;
+mod read;
 pub mod write;
 
 use std::collections::BTreeMap;

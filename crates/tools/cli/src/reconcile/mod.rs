@@ -9,25 +9,25 @@
 //! complete, but a filtered export is not. Keys are deleted only where the source is complete.
 
 mod difference;
+mod options;
 mod report;
 mod transactions;
 pub mod undo;
 mod value_diff;
+mod whole_range;
 
-use clap::Args;
 use raftkv_base::counted;
-use raftkv_base::message::quote;
 use raftkv_client::{Client, Error, Op, OpPut, Range};
-use raftkv_store::undo::{Counts, Difference, Leased, VALUE_PIECES_MAX};
+use raftkv_store::undo::{Counts, Difference, VALUE_PIECES_MAX};
 
 use self::difference::{Comparison, compare};
-use self::report::Summary;
+pub use self::options::ReconcileOptions;
+use self::report::{Preview, Summary};
 use self::transactions::{
     Limits, Writer, check_quota, check_reversible, find_forbidden, interrupted, operation, warn_unless_atomic,
 };
-use crate::confirm::Confirmation;
 use crate::error::{CommandError, Result, warn};
-use crate::printer::{Printer, escape_line};
+use crate::printer::Printer;
 use crate::source::Contents;
 use crate::source::saved::SavedSource;
 
@@ -39,75 +39,6 @@ const CHANGED: &str = "another client has changed it meanwhile";
 const TOO_LARGE: &str = "the key or the value exceeds the size limit; see --max-value-bytes";
 const FORBIDDEN: &str = "the user lacks the permission to write it";
 const ABORTED: &str = "another key of the same transaction has changed";
-
-#[derive(Debug, Args)]
-pub struct ReconcileOptions {
-    /// Show the differences, and change nothing
-    #[arg(long)]
-    dry_run: bool,
-
-    /// Also change keys that have a lease or a TTL in the source or the cluster. This can break
-    /// locks
-    ///
-    /// With `revert` and `import`, a key from the source keeps the lease that it has in the
-    /// cluster. Without one, it never expires. `undo` attaches a key to its earlier lease.
-    #[arg(long)]
-    include_leased: bool,
-
-    /// Leave out all keys that have a lease or a TTL in the source or the cluster
-    #[arg(long, conflicts_with = "include_leased")]
-    exclude_leased: bool,
-
-    /// Skip this key, given by its name or as the --dry-run output spells it. Can be repeated
-    #[arg(long, value_name = "KEY")]
-    exclude: Vec<String>,
-
-    #[command(flatten)]
-    pub confirmation: Confirmation,
-}
-
-impl ReconcileOptions {
-    fn excludes(&self, key: &[u8]) -> bool {
-        self.exclude.iter().any(|name| is_name_of(name, key))
-    }
-
-    fn leased(&self) -> Leased {
-        match (self.include_leased, self.exclude_leased) {
-            (true, _) => Leased::Include,
-            (false, true) => Leased::Exclude,
-            (false, false) => Leased::Refuse,
-        }
-    }
-
-    /// Fails if an `--exclude` is not one of `keys`, and looks like a prefix of some. Warns about
-    /// any other name that matches nothing, which may be a typo.
-    fn check_excludes<'k>(&self, keys: impl Iterator<Item = &'k [u8]> + Clone) -> Result<()> {
-        for name in self.exclude.iter().filter(|name| name.ends_with(['/', '*'])) {
-            let prefix = name.trim_end_matches('*');
-            let is_key = keys.clone().any(|key| is_name_of(name, key));
-            let is_prefix =
-                keys.clone().any(|key| key.starts_with(prefix.as_bytes()) || escape_line(key).starts_with(prefix));
-            if is_prefix && !is_key {
-                return Err(CommandError::Usage(format!("--exclude {name} cannot be a prefix; list each key")));
-            }
-        }
-        for name in self.exclude.iter().filter(|name| !keys.clone().any(|key| is_name_of(name, key))) {
-            warn(format_args!("warning: --exclude {name:?} matches no key that this command would change"));
-        }
-        Ok(())
-    }
-
-    /// Asks the user to confirm these writes.
-    fn confirm(&self, Counts { created, updated, deleted, .. }: Counts) -> Result<()> {
-        self.confirmation
-            .ask(&format!("creating {created}, updating {updated} and deleting {}", counted(deleted, "key")))
-    }
-}
-
-/// Returns whether `name` is the key itself, or its escaped form.
-fn is_name_of(name: &str, key: &[u8]) -> bool {
-    name.as_bytes() == key || (name.contains('\\') && name == escape_line(key))
-}
 
 /// What a command promises if other clients read or write while it runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -159,6 +90,8 @@ pub struct Plan<'a> {
     /// What the writes would do.
     pub counts: Counts,
     is_atomic: bool,
+    /// Whether the writes delete any of the user's keys.
+    pub has_deletions: bool,
     /// The cluster's revision before the writes, unless they may push it out of the history.
     pub reversible_to: Option<u64>,
 }
@@ -176,17 +109,18 @@ impl<'a> Reconcile<'a> {
         let mut found = self.compare().await?;
         let needed_revision = self.saved.map_or(found.revision, |saved| saved.revision);
         let limits = Limits::read(self.client, &self.ranges[0], needed_revision).await?;
-        self.options.check_excludes(found.writes.iter().chain(&found.excluded).map(Difference::key))?;
+        let unread = self.source.tree.excluded.iter().map(Vec::as_slice);
+        self.options.check_excludes(found.writes.iter().chain(&found.excluded).map(Difference::key).chain(unread))?;
         self.check_empty_directories(&found.writes)?;
         let pieces_max = if self.saved.is_some() { VALUE_PIECES_MAX } else { 1 };
         let fits = |write: &Difference<'_>| write.fits(pieces_max * limits.value_bytes_max);
         let oversized = Vec::from_iter(found.writes.extract_if(.., |write| !fits(write)));
 
-        let is_dry_run = self.options.dry_run;
-        report::print(out, &found.writes, None, is_dry_run)?;
-        report::print(out, &found.leased, Some(HAS_LEASE), is_dry_run)?;
-        report::print(out, &oversized, Some(TOO_LARGE), is_dry_run)?;
-        report::print(out, &found.unproven, Some(UNPROVEN), is_dry_run)?;
+        let preview = self.options.preview(out);
+        report::print(out, &found.writes, None, preview)?;
+        report::print(out, &found.leased, Some(HAS_LEASE), preview)?;
+        report::print(out, &oversized, Some(TOO_LARGE), preview)?;
+        report::print(out, &found.unproven, Some(UNPROVEN), preview)?;
         if !oversized.is_empty() {
             return Err(CommandError::Failed(format!(
                 "nothing was written, because the size limit rules out {}; see --max-value-bytes, or use --exclude",
@@ -205,8 +139,11 @@ impl<'a> Reconcile<'a> {
                 limits.keys_max
             )));
         }
+        if self.guarantee != Guarantee::EachKey {
+            self.check_whole_range(out, &found, is_atomic)?;
+        }
         warn_unless_atomic(transactions);
-        let is_reversible = is_atomic || check_reversible(self.client, &self.ranges[0], found.revision, counts).await?;
+        let is_reversible = check_reversible(self.client, &self.ranges[0], found.revision, counts).await?;
         let reversible_to = is_reversible.then_some(found.revision);
         let leased = found.writes.iter().filter(|write| write.has_lease()).count();
         if leased > 0 {
@@ -217,29 +154,19 @@ impl<'a> Reconcile<'a> {
             ));
         }
 
-        if is_dry_run {
-            report::print(out, &found.extra, Some(NEEDS_DELETE), is_dry_run)?;
+        if preview.is_dry_run {
+            report::print(out, &found.extra, Some(NEEDS_DELETE), preview)?;
             found.summary(counts, is_atomic).print(out, true)?;
             self.check_skipped(&found)?;
             return Ok(None);
         }
-        Ok(Some(Plan { differences: found, limits, counts, is_atomic, reversible_to }))
+        let has_deletions = found.writes.iter().any(|write| write.is_deletion() && !self.is_own_key(write));
+        Ok(Some(Plan { differences: found, limits, counts, is_atomic, has_deletions, reversible_to }))
     }
 
-    /// Fails if `writes` would delete the keys of an empty directory. Git leaves one in the place of
-    /// a submodule that is not checked out.
-    fn check_empty_directories(&self, writes: &[Difference<'_>]) -> Result<()> {
-        for prefix in &self.source.empty_directories {
-            let first = writes.partition_point(|write| write.key() < prefix.as_slice());
-            if writes.get(first).is_some_and(|write| write.key().starts_with(prefix)) {
-                return Err(CommandError::Failed(format!(
-                    "nothing was written, because the directory for {} is empty. If it is a Git submodule, check it \
-                     out. To delete its keys, remove the directory",
-                    escape_line(prefix)
-                )));
-            }
-        }
-        Ok(())
+    /// Returns whether the key describes a tree of files, and so needs no `--delete`.
+    fn is_own_key(&self, difference: &Difference<'_>) -> bool {
+        self.source.tree.executables_key.as_deref() == Some(difference.key())
     }
 
     async fn compare(&self) -> Result<Differences<'a>, Error> {
@@ -262,7 +189,7 @@ impl<'a> Reconcile<'a> {
                 if self.deletes {
                     sorted.unproven.push(difference);
                 }
-            } else if difference.is_deletion() && !self.deletes {
+            } else if difference.is_deletion() && !self.deletes && !self.is_own_key(&difference) {
                 sorted.extra.push(difference);
             } else {
                 sorted.writes.push(difference);
@@ -277,7 +204,7 @@ impl<'a> Reconcile<'a> {
         if forbidden.is_empty() {
             return Ok(());
         }
-        report::print(out, &forbidden, Some(FORBIDDEN), false)?;
+        report::print(out, &forbidden, Some(FORBIDDEN), Preview::NAMES)?;
         let keys = counted(forbidden.len(), "key");
         let why = format!(
             "nothing was written; the user lacks the permission to write at least {keys}. Select fewer keys, or use \
@@ -294,7 +221,7 @@ impl<'a> Reconcile<'a> {
     /// Writes the differences, and checks the result. If they fit into one transaction, it writes
     /// all or none. Otherwise it leaves out the keys that other clients have changed.
     pub async fn apply(&self, out: &mut Printer, plan: Plan<'a>) -> Result<()> {
-        let Plan { differences: mut planned, limits, counts, is_atomic, reversible_to } = plan;
+        let Plan { differences: mut planned, limits, counts, is_atomic, reversible_to, .. } = plan;
         if let Some(saved) = self.saved.filter(|_| !is_atomic) {
             // Other clients may have filled the history during the confirmation.
             let room_bytes = Limits::read(self.client, &self.ranges[0], saved.revision).await?.history_room_bytes;
@@ -331,15 +258,7 @@ impl<'a> Reconcile<'a> {
         let is_written = counts.total() > 0;
         if let (true, Guarantee::WholeRange { .. }, [Range::Prefix(prefix)]) = (is_written, self.guarantee, self.ranges)
         {
-            let prefix = quote(&*String::from_utf8_lossy(prefix));
-            if is_atomic {
-                // Without the prefix, `undo` needs the permission to read all keys.
-                let undo = format!("raftkv undo {revision} --prefix {prefix}");
-                warn(format_args!("wrote revision {revision}; to take it back, run `{undo}`"));
-            } else if let Some(before) = reversible_to {
-                let revert = format!("raftkv revert {prefix} --prefix --to {before}");
-                warn(format_args!("wrote several revisions; to take them back, run `{revert}`"));
-            }
+            whole_range::suggest_undo(prefix, is_atomic.then_some(revision), reversible_to);
         }
 
         // A later write of another client does not make a fully guarded change fail.
@@ -348,7 +267,10 @@ impl<'a> Reconcile<'a> {
         } else {
             self.compare().await.map_err(|error| interrupted(counts, error))?
         };
-        let summary = rest.summary(counts, is_atomic);
+        let mut summary = rest.summary(counts, is_atomic);
+        if self.guarantee != Guarantee::EachKey && writes.is_empty() {
+            summary.revision = self.range_revision(&rest).await?;
+        }
         self.verify(out, &writes, rest, summary)?;
         self.saved.inspect(|saved| saved.remove());
         Ok(())
@@ -376,9 +298,9 @@ impl<'a> Reconcile<'a> {
             summary.counts.total() == 0 && is_unchanged
         };
         let (aborted, changed): (Vec<_>, Vec<_>) = rest.writes.drain(..).partition(was_aborted);
-        report::print(out, &changed, Some(CHANGED), false)?;
-        report::print(out, &aborted, Some(ABORTED), false)?;
-        report::print(out, &rest.extra, Some(NEEDS_DELETE), false)?;
+        report::print(out, &changed, Some(CHANGED), Preview::NAMES)?;
+        report::print(out, &aborted, Some(ABORTED), Preview::NAMES)?;
+        report::print(out, &rest.extra, Some(NEEDS_DELETE), Preview::NAMES)?;
         Summary { leased: rest.leased.len(), ..summary }.print(out, false)?;
 
         check_equal(unwritten, "try again, or leave keys out with --exclude")?;

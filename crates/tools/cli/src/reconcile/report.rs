@@ -13,8 +13,29 @@ const SHOWN_MAX: usize = 50;
 /// The maximum number of lines in each diff. A dry run shows all lines.
 const DIFF_LINES_MAX: usize = 20;
 
+/// How much a list of differences shows.
+#[derive(Debug, Clone, Copy)]
+pub struct Preview {
+    pub is_dry_run: bool,
+    pub detail: Detail,
+}
+
+impl Preview {
+    /// For the keys that a command has left alone.
+    pub const NAMES: Preview = Preview { is_dry_run: false, detail: Detail::Names };
+}
+
+/// What the line of a write shows, besides its action.
+#[derive(Debug, Clone, Copy)]
+pub enum Detail {
+    Names,
+    Sizes,
+    Values,
+}
+
 /// Prints one line for each difference. `skipped` says why the command leaves these keys alone.
-pub fn print(out: &mut Printer, differences: &[Difference<'_>], skipped: Option<&str>, is_dry_run: bool) -> Result<()> {
+pub fn print(out: &mut Printer, differences: &[Difference<'_>], skipped: Option<&str>, preview: Preview) -> Result<()> {
+    let Preview { is_dry_run, detail } = preview;
     // Deletions come first, so that a confirmation never hides them behind other lines.
     let mut sorted = Vec::from_iter(differences);
     sorted.sort_by_key(|difference| !difference.is_deletion());
@@ -28,14 +49,16 @@ pub fn print(out: &mut Printer, differences: &[Difference<'_>], skipped: Option<
         let mut plain = format!("{label}\t{}", escape_line(key));
         if let Some(why) = skipped {
             plain += &format!("\tnot {action}d: {why}");
-        } else if is_dry_run || out.is_terminal() {
-            // Values stay out of the log of a script, because they may be secrets.
-            let ValueDiff { summary, lines } = ValueDiff::of(difference);
+        } else if let Some(ValueDiff { summary, lines }) = ValueDiff::with_detail(difference, detail) {
             plain += &format!("\t{summary}");
             let shown = if is_dry_run { usize::MAX } else { DIFF_LINES_MAX };
             lines.iter().take(shown).for_each(|line| plain += &format!("\n\t{line}"));
             if lines.len() > shown {
                 plain += "\n\t…; --dry-run shows the whole diff";
+            }
+            if matches!(detail, Detail::Sizes) {
+                json["bytes"] = difference.wanted.map(|wanted| wanted.value.len()).into();
+                json["prev_bytes"] = difference.found.as_ref().map(|found| found.value.len()).into();
             }
             if is_dry_run && !lines.is_empty() {
                 json["diff"] = lines.join("\n").into();

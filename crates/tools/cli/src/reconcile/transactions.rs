@@ -91,6 +91,19 @@ pub async fn check_reversible(client: &Client, range: &Range, revision: u64, cou
     Ok(is_reversible)
 }
 
+/// Returns the revision of the last change in `range` up to `revision`, if the history has one.
+pub async fn last_change(client: &Client, range: &Range, revision: u64) -> Result<Option<u64>, Error> {
+    let mut cursor = None;
+    loop {
+        let page = client.history(range, None, 1, cursor.as_deref()).await?;
+        let found = page.changes.iter().map(|change| change.revision).find(|changed| *changed <= revision);
+        cursor = page.cursor;
+        if found.is_some() || cursor.is_none() {
+            return Ok(found);
+        }
+    }
+}
+
 /// Fails if the store would reach its quota before the last transaction.
 pub async fn check_quota(client: &Client, counts: Counts) -> Result<()> {
     let room_bytes = client.status().await?.quota_room_bytes;

@@ -8,7 +8,7 @@ use raftkv_client::{Client, Error, Range};
 use raftkv_store::undo::{ChangedKey, Decision, Difference, Policy, Reason, Rules, Tally, batches};
 
 use super::ReconcileOptions;
-use super::report::{self, Summary};
+use super::report::{self, Preview, Summary};
 use super::transactions::{
     Limits, Writer, check_quota, check_reversible, find_forbidden, operation, warn_unless_atomic,
 };
@@ -51,7 +51,7 @@ pub async fn run(
     saved: Option<&SavedSource>,
     options: &UndoOptions,
 ) -> Result<()> {
-    let is_dry_run = options.common.dry_run;
+    let preview = options.common.preview(out);
     options.common.check_excludes(revision.keys.iter().map(ChangedKey::key))?;
     for changed in &mut revision.keys {
         changed.is_excluded = options.common.excludes(changed.key());
@@ -65,8 +65,8 @@ pub async fn run(
 
     let plan = UndoPlan::new(&revision, options, &limits);
     let writes = plan.writes();
-    report::print(out, &writes, None, is_dry_run)?;
-    plan.check(out, is_dry_run)?;
+    report::print(out, &writes, None, preview)?;
+    plan.check(out, preview)?;
     check_quota(client, plan.tally.counts).await?;
     warn_unless_atomic(plan.transactions.len());
     let is_reversible = plan.transactions.len() <= 1
@@ -74,8 +74,8 @@ pub async fn run(
     if writes.iter().any(Difference::has_lease) {
         warn("warning: this changes keys with a lease or a TTL. If one is a lock, two clients may hold it");
     }
-    if is_dry_run {
-        return plan.finish(out, plan.summary(revision.read_until), true);
+    if preview.is_dry_run {
+        return plan.finish(out, plan.summary(revision.read_until), preview);
     }
 
     if !writes.is_empty() {
@@ -86,7 +86,7 @@ pub async fn run(
     // only its own keys.
     let limits = refresh(client, &mut revision, options).await?;
     let mut plan = UndoPlan::new(&revision, options, &limits);
-    plan.check(out, false)?;
+    plan.check(out, preview)?;
     if let Some(saved) = saved
         && plan.transactions.len() > 1
         && plan.tally.counts.history_bytes > limits.history_room_bytes
@@ -98,7 +98,7 @@ pub async fn run(
     }
     let summary = plan.write(client, &limits, revision.read_until, options.exclude_changed).await?;
     saved.inspect(|saved| saved.remove());
-    plan.finish(out, summary, false)
+    plan.finish(out, summary, preview)
 }
 
 /// Reads what has happened to the keys and their leases, and returns the current limits.
@@ -164,13 +164,13 @@ impl<'r> UndoPlan<'r> {
     }
 
     /// Prints the keys that cannot be undone, and fails if there are any.
-    fn check(&self, out: &mut Printer, is_dry_run: bool) -> Result<()> {
+    fn check(&self, out: &mut Printer, preview: Preview) -> Result<()> {
         if self.blocked.is_empty() {
             return Ok(());
         }
         let mut why = "nothing was written, because some keys cannot be undone".to_owned();
         for (reason, keys) in &self.blocked {
-            report::print(out, keys, Some(&reason.to_string()), is_dry_run)?;
+            report::print(out, keys, Some(&reason.to_string()), preview)?;
             why += &format!("\n  {}: {reason}; {}", counted(keys.len(), "key"), advice(*reason));
         }
         Err(CommandError::Failed(why))
@@ -213,12 +213,12 @@ impl<'r> UndoPlan<'r> {
     }
 
     /// Prints what the undo has left out, and its totals.
-    fn finish(&self, out: &mut Printer, summary: Summary, is_dry_run: bool) -> Result<()> {
-        report::print(out, &self.changed, Some(&Reason::Changed.to_string()), is_dry_run)?;
+    fn finish(&self, out: &mut Printer, summary: Summary, preview: Preview) -> Result<()> {
+        report::print(out, &self.changed, Some(&Reason::Changed.to_string()), preview)?;
         if self.tally.already_undone > 0 {
             warn(format_args!("already undone: {}", counted(self.tally.already_undone, "key")));
         }
-        summary.print(out, is_dry_run)
+        summary.print(out, preview.is_dry_run)
     }
 }
 

@@ -7,6 +7,7 @@ use raftkv_client::ListEntry;
 use raftkv_store::undo::Difference;
 use similar::{ChangeTag, DiffOp, TextDiff};
 
+use super::report::Detail;
 use crate::printer::escape;
 
 /// A longer value is truncated, or is shown as a diff.
@@ -33,20 +34,32 @@ pub struct ValueDiff {
 }
 
 impl ValueDiff {
-    pub fn of(difference: &Difference<'_>) -> Self {
+    pub fn with_detail(difference: &Difference<'_>, detail: Detail) -> Option<Self> {
+        match detail {
+            Detail::Names => None,
+            Detail::Sizes => Some(ValueDiff { summary: join(difference, size), lines: Vec::new() }),
+            Detail::Values => Some(ValueDiff::of(difference)),
+        }
+    }
+
+    fn of(difference: &Difference<'_>) -> Self {
         let found = difference.found.as_deref();
-        let sides = || found.into_iter().chain(difference.wanted);
-        let join = |describe: fn(&ListEntry) -> String| Vec::from_iter(sides().map(describe)).join(" -> ");
         if found.zip(difference.wanted).is_some_and(|(found, wanted)| found.value == wanted.value) {
             return ValueDiff { summary: "(only the lease or the TTL differs)".to_owned(), lines: Vec::new() };
         }
         match (found.and_then(text), difference.wanted.and_then(text)) {
             (Some(old), Some(new)) if old.chars().count().max(new.chars().count()) > INLINE_CHARS_MAX => {
-                ValueDiff { summary: join(size), lines: unified(old, new) }
+                ValueDiff { summary: join(difference, size), lines: unified(old, new) }
             }
-            _ => ValueDiff { summary: join(start), lines: Vec::new() },
+            _ => ValueDiff { summary: join(difference, start), lines: Vec::new() },
         }
     }
+}
+
+/// Describes the value in the cluster, and then the wanted one.
+fn join(difference: &Difference<'_>, describe: fn(&ListEntry) -> String) -> String {
+    let sides = difference.found.as_deref().into_iter().chain(difference.wanted);
+    Vec::from_iter(sides.map(describe)).join(" -> ")
 }
 
 fn text(entry: &ListEntry) -> Option<&str> {

@@ -54,8 +54,18 @@ pub struct Contents {
     /// Whether the source is a snapshot of etcd.
     pub is_etcd: bool,
     pub scope: Scope,
-    /// The key prefix of each empty directory, if the source is a directory tree.
+    pub tree: TreeDetails,
+}
+
+/// What a directory tree has besides its keys. It is empty for any other source.
+#[derive(Debug, Default)]
+pub struct TreeDetails {
+    /// The key prefix of each empty directory.
     pub empty_directories: Vec<Vec<u8>>,
+    /// The key of each file or directory that `--exclude` names.
+    pub excluded: Vec<Vec<u8>>,
+    /// The key for the list of executable files, even if there are none.
+    pub executables_key: Option<Vec<u8>>,
 }
 
 /// The key ranges that a source covers completely.
@@ -87,7 +97,7 @@ impl Contents {
     /// Returns the contents of a source that is a whole store.
     pub fn whole(entries: Vec<ListEntry>, revision: u64) -> Self {
         let scope = Scope::Complete(vec![Range::Prefix(Vec::new())]);
-        Contents { entries, ttls: BTreeMap::new(), revision, is_etcd: false, scope, empty_directories: Vec::new() }
+        Contents { entries, ttls: BTreeMap::new(), revision, is_etcd: false, scope, tree: TreeDetails::default() }
     }
 
     /// Fails if the source is not complete.
