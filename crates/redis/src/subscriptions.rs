@@ -1,7 +1,8 @@
-//! Subscriptions to Sentinel's channels. Only `+switch-master` carries messages.
+//! Subscriptions to Sentinel's channels, through which clients learn of a new master.
 //!
-//! raftkv has no general publish/subscribe. But Sentinel clients subscribe to learn of a new
-//! master, so a connection accepts the channels of Redis Sentinel, and rejects all others.
+//! raftkv has no general publish/subscribe. A Sentinel client may subscribe to any name, as with
+//! Redis Sentinel. Any other client gets an error, because it would wait forever for its messages.
+//! The two differ in their first subscription, which for a Sentinel client names a Sentinel event.
 
 use std::collections::BTreeSet;
 use std::future::pending;
@@ -14,22 +15,25 @@ use super::glob;
 use super::resp::Frame;
 use super::sentinel::{Endpoint, Sentinel};
 
+/// The events that Redis Sentinel publishes for every new master. Most clients wait for the first.
+/// node-redis never receives it, because its pattern lacks the sign, and reacts to the second.
 const SWITCH_MASTER: &str = "+switch-master";
+const NEW_REPLICA: &str = "+slave";
 
 /// StackExchange.Redis subscribes to this channel on every server, also on a Sentinel.
 const DOTNET_CHANNEL: &[u8] = b"__Booksleeve_MasterChanged";
 
-/// Sentinel's events. The name of a channel is `+` or `-`, and one of these.
+/// Sentinel's events. The name of a channel is `+` or `-`, and one of these. Some clients omit the sign.
 const EVENTS: &str = "switch-master sdown odown tilt slave replica sentinel dup-sentinel reset-master reboot monitor \
     set new-epoch try-failover vote-for-leader elected-leader selected-slave promoted-slave convert-to-slave \
     role-change config-update-from fix-slave-config failover-detected failover-end failover-end-for-timeout \
     failover-state-select-slave failover-state-send-slaveof-noone failover-state-reconf-slaves slave-reconf-sent \
     slave-reconf-inprog slave-reconf-done replica-reconf-done";
 
-/// Maximum number of subscriptions per connection, and maximum length of a pattern. Beyond these, a
-/// command fails.
+/// Maximum number of subscriptions per connection, and maximum length of a name or pattern.
+/// Beyond these, a command fails.
 const SUBSCRIPTIONS_MAX: usize = 128;
-const PATTERN_BYTES_MAX: usize = 64;
+const NAME_BYTES_MAX: usize = 64;
 
 /// Whether a subscription names one channel, or is a glob pattern.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,12 +46,12 @@ impl SubscriptionKind {
     fn matches(self, name: &[u8], channel: &[u8]) -> bool {
         match self {
             SubscriptionKind::Channel => name == channel,
-            SubscriptionKind::Pattern => name.len() <= PATTERN_BYTES_MAX && glob::matches(name, channel) == Some(true),
+            SubscriptionKind::Pattern => glob::matches(name, channel) == Some(true),
         }
     }
 
     fn is_for_sentinel(self, name: &[u8]) -> bool {
-        let mut channels = EVENTS.split(' ').flat_map(|event| ['+', '-'].map(|sign| format!("{sign}{event}")));
+        let mut channels = EVENTS.split(' ').flat_map(|event| ["+", "-", ""].map(|sign| format!("{sign}{event}")));
         name == DOTNET_CHANNEL || channels.any(|channel| self.matches(name, channel.as_bytes()))
     }
 
@@ -73,7 +77,7 @@ impl Subscriptions {
     }
 
     pub fn memory_bytes(&self) -> usize {
-        self.names.len() * (PATTERN_BYTES_MAX + 2 * size_of::<(SubscriptionKind, Bytes)>())
+        self.names.len() * (NAME_BYTES_MAX + 2 * size_of::<(SubscriptionKind, Bytes)>())
     }
 
     /// Waits for a new master, and returns the messages about it. A slow client skips to the newest
@@ -87,20 +91,29 @@ impl Subscriptions {
         let new = changed.expect("the sentinel has the sender").clone().expect("a master is only ever replaced");
         let old = self.announced.replace(new.clone()).unwrap_or_else(|| new.clone());
 
-        let addresses = format!(" {} {} {} {}", old.host, old.port, new.host, new.port);
+        let (from, to) = (format!("{} {}", old.host, old.port), format!("{} {}", new.host, new.port));
+        let replica = format!("slave {}:{} {from} @ ", old.host, old.port);
         let mut messages = Vec::new();
-        for master_name in sentinel.names(account) {
-            let text = Frame::Bulk([&master_name, addresses.as_bytes()].concat().into());
-            for (kind, name) in self.names.iter().filter(|(kind, name)| kind.matches(name, SWITCH_MASTER.as_bytes())) {
-                let mut message = match kind {
-                    SubscriptionKind::Channel => vec![Frame::text("message")],
-                    SubscriptionKind::Pattern => vec![Frame::text("pmessage"), Frame::Bulk(name.clone())],
-                };
-                message.extend([Frame::text(SWITCH_MASTER), text.clone()]);
-                messages.push(Frame::Push(message));
-            }
+        for name in sentinel.names(account) {
+            let switch = [&name, format!(" {from} {to}").as_bytes()].concat();
+            messages.extend(self.messages(SWITCH_MASTER, switch.into()));
+            let demotion = [replica.as_bytes(), &name, format!(" {to}").as_bytes()].concat();
+            messages.extend(self.messages(NEW_REPLICA, demotion.into()));
         }
         Frame::Sequence(messages)
+    }
+
+    /// Returns a message with `text` for each subscription that matches `channel`.
+    fn messages(&self, channel: &'static str, text: Bytes) -> impl Iterator<Item = Frame> {
+        let matching = self.names.iter().filter(move |(kind, name)| kind.matches(name, channel.as_bytes()));
+        matching.map(move |(kind, name)| {
+            let mut message = match kind {
+                SubscriptionKind::Channel => vec![Frame::text("message")],
+                SubscriptionKind::Pattern => vec![Frame::text("pmessage"), Frame::Bulk(name.clone())],
+            };
+            message.extend([Frame::text(channel), Frame::Bulk(text.clone())]);
+            Frame::Push(message)
+        })
     }
 
     /// `SUBSCRIBE channel …` and `PSUBSCRIBE pattern …`
@@ -108,11 +121,14 @@ impl Subscriptions {
         if self.names.len() + names.len() > SUBSCRIPTIONS_MAX {
             return Frame::unsupported(format!("a connection can have at most {SUBSCRIPTIONS_MAX} subscriptions"));
         }
-        if !names.iter().all(|name| kind.is_for_sentinel(name)) {
-            let reason = "raftkv does not have channels, except those of Sentinel, such as +switch-master";
-            return Frame::unsupported(reason);
+        if names.iter().any(|name| name.len() > NAME_BYTES_MAX) {
+            return Frame::unsupported(format!("a channel or pattern must have at most {NAME_BYTES_MAX} bytes"));
         }
         if self.is_empty() {
+            if !names.iter().any(|name| kind.is_for_sentinel(name)) {
+                let reason = "raftkv does not have channels, except those of Sentinel, such as +switch-master";
+                return Frame::unsupported(reason);
+            }
             let master = sentinel.watch_master();
             self.announced = master.borrow().clone();
             self.master = Some(master);

@@ -72,6 +72,27 @@ check_go_example() {
     wait_until grep -q "lock acquired" competitor.log
 }
 
+# Freezes a member under the client of docs/etcd.md, which must then stop sending requests to it.
+check_go_keepalive() {
+    sed -n '/^package main$/,/^}$/p' "$repository/docs/etcd.md" | sed -E 's/:([123])2380/:1710\1/g' >example.go
+    # After the lock, the example reads in a loop, and prints how many reads in a row have succeeded.
+    local loop='for n := 1; ; n++ { call, cancel := context.WithTimeout(ctx, time.Second)'
+    loop+='; if _, err := client.Get(call, "greeting"); err != nil { n = 0; fmt.Println("failed") }'
+    loop+='; cancel(); fmt.Println(n); time.Sleep(20 * time.Millisecond) }'
+    sed -i "s/fmt.Println(\"lock acquired\")/$loop/" example.go
+    go build -C "$repository/tests/compatibility/clientv3" -o "$PWD/example" "$PWD/example.go"
+    local plain=("$repository/scripts/cluster" --dir . --cluster "${peers//https/http}" --endpoints "${endpoints//https/http}")
+    "${plain[@]}" start
+
+    start reader ./example
+    wait_until grep -qx 30 reader.log
+    local frozen
+    frozen=$("${plain[@]}" status | awk '$1 == 1 { print $2 }')
+    kill -STOP "$frozen"
+    wait_until awk '/failed/ { failed = 1 } failed && $1 == 30 { found = 1 } END { exit !found }' reader.log
+    kill -CONT "$frozen"
+}
+
 # Shows that etcd has the faults in clientv3/complaints, and that raftkv does not.
 check_complaints() {
     go build -C "$repository/tests/compatibility/clientv3" -o "$RAFTKV_TOOLS/go/" ./complaints

@@ -6,6 +6,7 @@ mod claims;
 mod client_files;
 mod examples;
 mod first_run;
+mod frozen_member;
 mod leader_election;
 mod local_copy;
 

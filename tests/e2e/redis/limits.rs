@@ -19,6 +19,7 @@ fn oversized_argument_is_rejected() {
                 &format!("SUBSCRIBE{}", " +sdown".repeat(129)),
                 "-UNSUPPORTED a connection can have at most 128 subscriptions",
             ),
+            (&format!("SUBSCRIBE +sdown {}", "c".repeat(65)), "-UNSUPPORTED a channel or pattern must have at most 64"),
             (&format!("SET {} 1", "a".repeat(2000)), "+OK"),
             (&format!("SCAN 0 MATCH {slow_pattern}"), "-UNSUPPORTED the pattern takes too long"),
             (&format!("EVAL redis.call('KEYS',ARGV[1]) 0 {slow_pattern}"), "-UNSUPPORTED the pattern takes too long"),

@@ -7,9 +7,7 @@ use std::net::TcpStream;
 use rustix::process::Signal;
 
 use crate::harness::*;
-use crate::pages::code_blocks;
 use crate::redis_port::start;
-use crate::requirements::require_node_module;
 
 /// A connection that shows replies as on the wire, with spaces for line breaks.
 struct Wire(TcpStream);
@@ -69,11 +67,16 @@ fn members_name_the_leader_and_announce_the_next() {
     resp2.expect("*2 $4 pong $0  ");
     let mut resp3 = Wire::send(port, "HELLO 3\r\nPSUBSCRIBE *\r\nPING");
     resp3.expect(">3 $10 psubscribe $1 * :1 +PONG ");
+    let node_redis = "PSUBSCRIBE switch-master [-+]sdown +slave +sentinel [-+]odown +slave-reconf-done";
+    let mut node_redis = Wire::send(port, node_redis);
+    node_redis.expect("+slave-reconf-done :6 ");
     assert_eq!(cluster.nodes[old].stop(), Some(0));
     let new = cluster.leader();
     let switch = |name| bulk(format!("{name} 127.0.0.1 {} 127.0.0.1 {}", ports[old], ports[new]));
     resp2.expect(&format!("*3 $7 message $14 +switch-master {}", switch("orders")));
     resp3.expect(&format!(">4 $8 pmessage $1 * $14 +switch-master {}", switch("mymaster")));
+    let replica = format!("slave 127.0.0.1:{0} 127.0.0.1 {0} @ orders 127.0.0.1 {1}", ports[old], ports[new]);
+    node_redis.expect(&format!("*4 $8 pmessage $6 +slave $6 +slave {}", bulk(replica)));
 }
 
 /// Sends the handshake of StackExchange.Redis 2 for a Sentinel. `login` is `HELLO` or `AUTH`.
@@ -129,12 +132,14 @@ fn dotnet_commands_work_through_a_failover() {
 }
 
 #[test]
-fn only_sentinel_channels_can_be_subscribed() {
+fn only_sentinel_clients_can_subscribe() {
     let (_cluster, ports) = start(1);
-    for command in ["SUBSCRIBE +sdown news", "PSUBSCRIBE news.*", "PUBLISH +sdown a"] {
+    for command in ["SUBSCRIBE news", "PSUBSCRIBE news.*", "PUBLISH +sdown a"] {
         let reply = ask(ports[0], command);
         assert!(reply.starts_with("-UNSUPPORTED") && reply.contains("channels"), "{command}: {reply}");
     }
+    let replies = ask(ports[0], "SUBSCRIBE failover-end no-good-slave\r\nSUBSCRIBE __sentinel__:hello");
+    assert!(replies.ends_with("no-good-slave :2 *3 $9 subscribe $18 __sentinel__:hello :3"), "{replies}");
     let pongs = ask(ports[0], "SUBSCRIBE +sdown\r\nPING a\r\nPING a b");
     assert!(pongs.ends_with("*2 $4 pong $1 a -ERR wrong number of arguments for 'ping' command"), "{pongs}");
     let replies = ask(ports[0], "SUBSCRIBE +sdown\r\nUNSUBSCRIBE\r\nUNSUBSCRIBE\r\nGET a");
@@ -199,34 +204,4 @@ fn cut_off_leader_fails_checks_and_closes_clients() {
 
     followers.iter().for_each(|node| node.signal(Signal::CONT));
     wait_for("PONG", || Wire::send(port, "PING\r\nQUIT").rest().starts_with("+PONG").then_some(()));
-}
-
-/// A frozen leader stands for a machine that has lost power: its connections stay open.
-#[test]
-fn documented_ioredis_client_leaves_a_frozen_leader() {
-    if !require_node_module("ioredis") {
-        return;
-    }
-    let (mut cluster, mut ports) = start(3);
-    let leader = cluster.leader();
-    // The client asks the frozen member first.
-    ports.swap(0, leader);
-    let example = code_blocks("docs/redis.md", "js").remove(0);
-    let example = example.replace(r#"["kv1", "kv2", "kv3"]"#, &format!("{ports:?}"));
-    let example = example.replace("(host) => ({ host, port: 6379 })", r#"(port) => ({ host: "127.0.0.1", port })"#);
-    let program = format!(
-        r#"const Redis = require("ioredis");
-        {example}
-        client.on("error", (error) => console.error(error.message));
-        setTimeout(() => process.exit(1), {deadline_millis});
-        client.set("k", "before").then(async () => {{
-          process.kill({pid}, "SIGSTOP");
-          await client.set("k", "after");
-          console.log(await client.get("k"));
-          process.exit(0);
-        }});"#,
-        deadline_millis = DEADLINE.as_millis(),
-        pid = cluster.nodes[leader].pid().as_raw_nonzero(),
-    );
-    assert_eq!(stdout_of(command("node").args(["-e", &program])), "after\n");
 }

@@ -9,5 +9,10 @@
       <artifactId>jedis</artifactId>
       <version>5.2.0</version>
     </dependency>
+    <dependency>
+      <groupId>io.lettuce</groupId>
+      <artifactId>lettuce-core</artifactId>
+      <version>7.9.0.RELEASE</version>
+    </dependency>
   </dependencies>
 </project>
