@@ -5,6 +5,7 @@ import io.lettuce.core.codec.StringCodec;
 import io.lettuce.core.masterreplica.MasterReplica;
 import java.time.Duration;
 import java.util.List;
+import java.util.concurrent.CancellationException;
 
 /** The Lettuce client of tests/compatibility/redis/failover. It connects as Spring does with `readFrom`. */
 public class Lettuce {
@@ -19,7 +20,8 @@ public class Lettuce {
             try {
                 long value = client.incr("app/lettuce");
                 System.out.println(started + " " + System.currentTimeMillis() + " " + value);
-            } catch (RedisException error) {
+            } catch (RedisException | CancellationException error) {
+                // Lettuce cancels the commands that wait for a former master.
                 System.err.println(error);
             }
             Thread.sleep(50);
