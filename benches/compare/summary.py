@@ -13,7 +13,7 @@ from typing import NamedTuple
 from support.members import Failed
 
 from . import pages
-from .measurements import redis
+from .measurements import redis, stalls
 from .measurements.disk import OVERWRITES
 from .measurements.large_store import PEAK_DATA_BYTES
 from .measurements.operations import SCENARIOS, report
@@ -209,6 +209,7 @@ def write(names):
     parts = {marker: comparison_table(rows, records) for marker, rows in TABLES.items()}
     parts["behind"] = pages.table(head("etcd"), [row.cells(records) for row in operations_behind(records)])
     parts["floors"] = floor_table(records["floors"]["results"])
+    parts["stalls"] = stalls.table(records["stalls"]["results"])
     parts["source"] = sources(records)
     replace(Path("docs/performance.md"), parts)
     replace(Path("README.md"), {"summary": readme_tables(records)})

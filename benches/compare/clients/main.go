@@ -3,6 +3,7 @@
 //	clients [FLAGS] LOAD ENDPOINT...        see `loads`; each endpoint gets one etcd client
 //	clients [FLAGS] redis ADDRESS KIND...   see `redisRequest`
 //	clients [FLAGS] calls ADDRESS           see `order`
+//	clients drive [tuned]                   see `drive`
 //	clients [FLAGS] links LISTEN=TARGET...  delays the traffic between members
 //	clients [FLAGS] exec COMMAND...         runs a member whose syncs a fault can delay
 package main
@@ -87,6 +88,10 @@ func main() {
 		execWithSlowSyncs(flag.Args()[1:])
 	case "delay-syncs":
 		delaySyncs()
+	}
+	if flag.Arg(0) == "drive" {
+		drive(flag.Arg(1) == "tuned")
+		return
 	}
 	if flag.Arg(0) == "calls" && flag.NArg() == 2 {
 		serveOrders(flag.Arg(1))

@@ -17,6 +17,7 @@ from . import (
     redis,
     saturation,
     slow_faults,
+    stalls,
 )
 
 # The numbers of these are stored in docs/performance/, and `summary.TABLES` selects rows from them.
@@ -37,6 +38,7 @@ PUBLISHED = {
     "operations": operations.operations,
     "memory": large_store.memory,
     "failover": availability.failover,
+    "stalls": stalls.stalls,
     "start": availability.start,
     "space": disk.space,
     "rejoin": availability.rejoin,
