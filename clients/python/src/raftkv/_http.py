@@ -1,0 +1,159 @@
+"""Sends one attempt of a request to one member, with aiohttp."""
+
+import asyncio
+import json
+import ssl
+from collections.abc import Mapping
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any
+from urllib.parse import quote
+
+import aiohttp
+from aiohttp.connector import Connection
+from yarl import URL
+
+from ._errors import Error, Unavailable
+from ._time import Stopwatch
+
+# Further requests to a member wait for a connection, until their timeout.
+CONNECTIONS_MAX = 64
+# A member closes a connection that is idle for 75 s.
+IDLE_SECONDS = 60
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    method: str
+    target: str
+    body: bytes | None = None
+    # Whether the request needs an idempotency key, and can have an unknown outcome.
+    is_write: bool = False
+    # Whether it bypasses CONNECTIONS_MAX, because it is long or must not wait behind others.
+    is_unlimited: bool = False
+    # Whether the caller reads the response as it arrives.
+    is_stream: bool = False
+    # For how many seconds a healthy member may hold back the response.
+    quiet: float = 0
+
+
+def escape(text: str) -> str:
+    """Encodes text for a URL. That includes its slashes, which a proxy would merge."""
+    if not isinstance(text, str):
+        raise TypeError(f"a key or a name must be a str, not {type(text).__name__}")
+    return quote(text, safe="", errors="surrogateescape")
+
+
+class Attempt:
+    """One copy of a request. After `Http.send` returns, it has the `body` or the open stream."""
+
+    def __init__(self, member: str, request: Request) -> None:
+        self.member = member
+        self.request = request
+        self.age = Stopwatch()
+        self.body = b""
+        self.response: aiohttp.ClientResponse | None = None
+        # Whether there has been a connection. Until then, nothing can have reached the member.
+        self.is_sent = False
+        self.transport: asyncio.Transport | None = None
+
+    def json(self) -> Any:
+        try:
+            return json.loads(self.body)
+        except ValueError:
+            error = Error(f"{self.member} has not responded with JSON; check that it is a raftkv member")
+            error.outcome = "unknown" if self.request.is_write else "not_applied"
+            raise error from None
+
+    async def read(self) -> bytes:
+        """Returns the next part of a stream, or nothing if the stream has ended or broken."""
+        assert self.response is not None
+        try:
+            return await self.response.content.readany()
+        except (aiohttp.ClientError, OSError):
+            return b""
+
+    def abort(self) -> None:
+        """Closes the connection, unless it is back in the pool."""
+        if self.response is not None:
+            self.response.close()
+        if self.transport is not None and self.transport.is_closing():
+            # An orderly close would keep the socket until a hung member responds.
+            self.transport.abort()
+        self.transport = None
+
+
+_attempt: ContextVar[Attempt] = ContextVar("attempt")
+
+
+class _Connector(aiohttp.TCPConnector):
+    """Tells an attempt its connection."""
+
+    async def connect(self, *args: Any, **kwargs: Any) -> Connection:
+        connection = await super().connect(*args, **kwargs)
+        attempt = _attempt.get()
+        attempt.is_sent, attempt.transport = True, connection.transport
+        return connection
+
+
+class Http:
+    """The connections of one client."""
+
+    def __init__(self, tls: ssl.SSLContext | None) -> None:
+        self._tls = tls
+        self._sessions: dict[bool, aiohttp.ClientSession] = {}
+
+    async def send(self, attempt: Attempt, headers: Mapping[str, str]) -> None:
+        """Makes an attempt, in a task of its own. Raises an Error unless the status is 2xx."""
+        request = attempt.request
+        _attempt.set(attempt)
+        # With `encoded`, a name such as ".." stays as it is.
+        url = URL(attempt.member + request.target, encoded=True)
+        session = self._session(request.is_unlimited)
+        try:
+            attempt.response = response = await session.request(
+                request.method, url, data=request.body, headers=headers, allow_redirects=False
+            )
+            if response.status >= 300 or not request.is_stream:
+                attempt.body = await response.read()
+        except aiohttp.ClientSSLError as cause:
+            raise Unavailable(f"{attempt.member}: {cause.__cause__}; check the certificates", "tls") from cause
+        except (aiohttp.ClientError, OSError) as cause:
+            error = Unavailable(f"{attempt.member}: {cause}", "unavailable")
+            error.outcome = "unknown" if attempt.is_sent else "not_applied"
+            attempt.abort()
+            raise error from cause
+        except asyncio.CancelledError:
+            attempt.abort()
+            raise
+        if response.status >= 300:
+            raise _error_in(response, attempt)
+
+    async def close(self) -> None:
+        for session in self._sessions.values():
+            await session.close()
+
+    def _session(self, is_unlimited: bool) -> aiohttp.ClientSession:
+        if is_unlimited not in self._sessions:
+            limit = 0 if is_unlimited else CONNECTIONS_MAX
+            self._sessions[is_unlimited] = aiohttp.ClientSession(
+                connector=_Connector(ssl=self._tls or True, limit=0, limit_per_host=limit, keepalive_timeout=IDLE_SECONDS),
+                cookie_jar=aiohttp.DummyCookieJar(),
+                timeout=aiohttp.ClientTimeout(),
+            )
+        return self._sessions[is_unlimited]
+
+
+def _error_in(response: aiohttp.ClientResponse, attempt: Attempt) -> Error:
+    """Returns the error in a response, which may come from a proxy instead of a member."""
+    status = response.status
+    is_from_member = "X-Error-Code" in response.headers and response.content_type == "application/problem+json"
+    problem = attempt.json() if is_from_member else {}
+    # A full store stays full, and all members have the same data.
+    is_transient = status in (408, 429) or (status >= 500 and status != 507)
+    message = problem.get("detail", f"{attempt.member}: {status} {response.reason}")
+    code = problem.get("code", "unavailable" if is_transient else "rejected")
+    error = (Unavailable if is_transient else Error)(message, code, status)
+    if problem.get("outcome") == "unknown" or (status >= 500 and not is_from_member):
+        error.outcome = "unknown"
+    return error
