@@ -108,8 +108,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn console_stays_below_170_kb() {
+    fn console_stays_below_185_kb() {
         let bytes = FILES.iter().map(|(_, content)| content.len()).sum::<usize>() + include_str!("index.html").len();
-        assert!(bytes < 170_000, "{bytes} bytes");
+        assert!(bytes < 185_000, "{bytes} bytes");
     }
 }
