@@ -4,14 +4,14 @@
 // watch, and reads the newest changes from the history a few times per second.
 
 import * as api from './api.js';
-import { fromField, toLabel, toLine } from './bytes.js';
+import { fromField, toLabel } from './bytes.js';
 import { button, fill, h, keepFocus, notice, patch, table } from './dom.js';
 import { clock, count, dateTime, integer } from './format.js';
-import { masked } from './mask.js';
 import { monitor, read } from './monitor.js';
 import { link, prefixForm, readableKeys, staleNotice } from './paths.js';
 import { keyRange, may, prefixRange } from './session.js';
 import { undoButton } from './undo.js';
+import { preview } from './value.js';
 
 const PAGE_CHANGES = 100;
 const PAGE_REVISIONS = 30;
@@ -97,7 +97,7 @@ function row(change, isFirst, scope) {
     h('td', {}, isFirst && change.user),
     h('td', {}, h(`span.badge.${change.type}`, {}, change.type)),
     h('td.mono', {}, h('a', { href: link('key', { key }) }, toLabel(key))),
-    h('td.mono.muted', {}, value && masked(toLine(value.slice(0, PREVIEW_BYTES)) + (value.length > PREVIEW_BYTES ? '…' : ''))),
+    h('td.mono.muted', {}, value && preview(value.slice(0, PREVIEW_BYTES), value.length)),
     h('td', {}, isFirst && may('write', keyRange(key)) && undoButton({ ...scope, revision: change.revision })),
   );
 }

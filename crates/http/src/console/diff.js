@@ -1,43 +1,70 @@
-// Shows the lines in which two values differ.
+// Shows the lines in which two values differ. It compares the stored bytes, and reformats nothing.
 
-import { toHexDump, toLine, toText } from './bytes.js';
+import { fromText, toHexDump, toLine, toText } from './bytes.js';
 import { h } from './dom.js';
-import { count, indentJson, size } from './format.js';
+import { count, size } from './format.js';
 
 const COMPARED_BYTES_MAX = 1024 * 1024;
 // Browsers take seconds to lay out more.
-const SHOWN_CHARS_MAX = 64 * 1024;
+const SHOWN_BYTES_MAX = 64 * 1024;
 // The memory of the search grows with the square of the number of changed lines.
 const EDITS_MAX = 2000;
 const CONTEXT_LINES = 3;
-const CONTEXT_CHARS = 100;
-const LINE_TAGS = { '-': 'del', '+': 'ins', ' ': 'span', '⋯': 'span.muted' };
+const CONTEXT_BYTES = 100;
+const LINE_TAGS = { '-': 'del', '+': 'ins', ' ': 'span' };
+const ELLIPSIS = fromText('…');
 
 /** Draws the changed lines with their context. A value is null if the key does not exist. */
 export function diff(before, after) {
+  const values = [before, after].filter((value) => value !== null);
+  const isHex = values.every(isBinary);
+  const lines = diffLines(toLines(before, isHex), toLines(after, isHex));
   const rows = [];
-  let charsLeft = SHOWN_CHARS_MAX;
-  for (const [sign, line] of shorten(foldUnchanged(diffLines(toLines(before), toLines(after))))) {
-    if (charsLeft <= 0) break;
-    const text = `${sign} ${line}`;
-    rows.push(h(LINE_TAGS[sign], {}, text.slice(0, charsLeft)));
-    charsLeft -= text.length;
+  let bytesLeft = SHOWN_BYTES_MAX;
+  for (const [sign, line] of shorten(foldUnchanged(lines))) {
+    if (bytesLeft <= 0) break;
+    if (sign === '⋯') rows.push(h('span.muted', {}, `${sign} ${line}`));
+    else rows.push(h(LINE_TAGS[sign], {}, `${sign} `, drawLine(cut(line, 0, bytesLeft))));
+    bytesLeft -= line.length + 2;
   }
-  const isCut = [before, after].some((value) => value?.length > COMPARED_BYTES_MAX);
+  const notes = [
+    values.length === 2 && !isHex && describeLineEnds(before, after),
+    bytesLeft <= 0 && 'This is only the start of the difference.',
+    values.some((value) => value.length > COMPARED_BYTES_MAX) &&
+      `The comparison covers only the first ${size(COMPARED_BYTES_MAX)}.`,
+  ];
   return [
     h('div.diff.mono', { tabindex: 0, role: 'group', 'aria-label': 'Difference' }, rows),
-    charsLeft <= 0 && h('p.muted', {}, 'This is only the start of the difference.'),
-    isCut && h('p.muted', {}, `The comparison covers only the first ${size(COMPARED_BYTES_MAX)}.`),
+    notes.map((note) => note && h('p.muted', {}, note)),
   ];
 }
 
-/** Returns a value as lines that compare well: indented JSON, text with visible control characters, or hex. */
-function toLines(value) {
+/** A text with a few invalid bytes, such as one in Latin-1, still compares best by its lines. */
+const isBinary = (value) => value.includes('\0') && toText(value) === null;
+
+function toLines(value, isHex) {
   if (value === null) return [];
   const start = value.slice(0, COMPARED_BYTES_MAX);
-  const text = toText(value);
-  if (text === null) return toHexDump(start).split('\n');
-  return (start === value && indentJson(text)?.split('\n')) || start.split('\n').map(toLine);
+  return (isHex ? toHexDump(start) : start).split('\n');
+}
+
+/** Names a change of the line ends, which is easy to miss in the lines themselves. */
+function describeLineEnds(before, after) {
+  if (before !== after && before.replaceAll('\r\n', '\n') === after.replaceAll('\r\n', '\n')) {
+    return 'Only the line ends differ: \\r marks a line that ends with CRLF.';
+  }
+  if (before.endsWith('\n') === after.endsWith('\n')) return null;
+  return `The line break at the end is ${after.endsWith('\n') ? 'added' : 'removed'}.`;
+}
+
+/** Draws a line as it is. Only what would be invisible becomes an escape, which has its own style. */
+function drawLine(bytes) {
+  const escaped = toLine(bytes).replace(/(?<! ) +(?=(\\x0d)?$)/, (spaces) => '\\x20'.repeat(spaces.length));
+  return escaped.split(/(\\\\|\\x09|(?:\\x(?!09)..)+)/).map((part, index) => {
+    if (index % 2 === 0) return part;
+    if (part === '\\\\') return '\\';
+    return part === '\\x09' ? h('span.tab', {}, '\t') : h('span.escape', {}, part.replaceAll('\\x0d', '\\r'));
+  });
 }
 
 /**
@@ -78,7 +105,7 @@ function linesOf(path, old, next) {
   }
 }
 
-/** Cuts long lines to the part that differs, and makes the spaces at the end of a changed line visible. */
+/** Cuts long lines to the part that differs. */
 function shorten(lines) {
   const shortened = [];
   for (let index = 0; index < lines.length; ) {
@@ -92,7 +119,7 @@ function shorten(lines) {
     added.forEach((line, at) => shortened.push(['+', excerpt(line, removed[at])]));
     if (removed.length + added.length > 0) continue;
     const [sign, line] = lines[index++];
-    shortened.push([sign, cut(line, 0, 2 * CONTEXT_CHARS)]);
+    shortened.push([sign, cut(line, 0, 2 * CONTEXT_BYTES)]);
   }
   return shortened;
 }
@@ -104,12 +131,19 @@ function excerpt(line, other = '') {
   while (head < shared && line[head] === other[head]) head++;
   let tail = 0;
   while (head + tail < shared && line.at(-1 - tail) === other.at(-1 - tail)) tail++;
-  const text = cut(line, Math.max(0, head - CONTEXT_CHARS), line.length - tail + CONTEXT_CHARS);
-  const trimmed = text.trimEnd();
-  return trimmed + text.slice(trimmed.length).replaceAll(' ', '\\x20');
+  return cut(line, Math.max(0, head - CONTEXT_BYTES), line.length - tail + CONTEXT_BYTES);
 }
 
-const cut = (line, start, end) => `${start > 0 ? '…' : ''}${line.slice(start, end)}${end < line.length ? '…' : ''}`;
+/** Returns a part of a line, widened to whole UTF-8 characters. */
+function cut(line, start, end) {
+  const continues = (index) => /[\x80-\xbf]/.test(line.charAt(index));
+  // A character has up to three bytes after its first.
+  for (let step = 0; step < 3; step++) {
+    if (start > 0 && continues(start)) start--;
+    if (continues(end)) end++;
+  }
+  return (start > 0 ? ELLIPSIS : '') + line.slice(start, end) + (end < line.length ? ELLIPSIS : '');
+}
 
 /** Replaces each run of lines that are far from any change with its length. */
 function foldUnchanged(lines) {

@@ -1,21 +1,24 @@
 // Creates or edits a key.
 //
 // Every write is a transaction that compares the revision which the user has seen. So it never
-// overwrites another client's change, and it is safe to repeat after an unknown outcome.
+// overwrites another client's change, and it is safe to repeat after an unknown outcome. It
+// writes the text that the form shows.
 
 import * as api from './api.js';
 import { fromField, fromHex, fromLabel, fromText, toHex, toLabel, toText } from './bytes.js';
 import { button, confirm, field, fill, form, h, notice, showOutcome } from './dom.js';
-import { compactJson, indentJson, integer, jsonError, unindentJson } from './format.js';
+import { compactJson, indentJson, integer, jsonError } from './format.js';
 import { masked, revealable } from './mask.js';
 import { read } from './monitor.js';
 import { breadcrumbs, link, parentOf, staleNotice } from './paths.js';
-import { formatsOf, isPlain, usesCrlf } from './value.js';
+import { formatsOf, isJsonDocument, isPlain, usesCrlf } from './value.js';
 
 /** Returns whether the page has an editor with changes that are not saved. */
 export const hasUnsavedEdit = () => document.querySelector('form.unsaved') !== null;
 
 export const toEntry = (json) => json && { ...json, value: fromField(json, 'value') };
+
+export const hasLease = (version) => Boolean(version) && version.lease !== '0';
 
 /** Runs `operation` if the key is still at `revision`; 0 means missing. Otherwise returns the key as it is. */
 export async function compareAndSet(key, revision, operation, fields = {}) {
@@ -45,31 +48,46 @@ export function editKeyView({ key }) {
 function editor(key, entry) {
   const text = toText(entry?.value ?? '');
   const isBinary = !isPlain(text);
-  const indented = !isBinary && formatsOf(entry?.value ?? '').best === 'json' ? indentJson(text) : null;
-  // Compact JSON is indented for editing, and saved compact again. Any other layout stays as it is.
-  let isCompact = indented !== null && compactJson(text) === text;
+  const wasJson = isJsonDocument(text);
   let hasCrlf = !isBinary && usesCrlf(text);
   const name = h('input.mono', {
     value: toLabel(key),
-    oninput: () => fill(result),
+    oninput() {
+      fill(result);
+      showTtlOf(null);
+    },
     required: true,
     spellcheck: 'false',
     autocapitalize: 'none',
   });
   const value = h('textarea.mono', { rows: 14, spellcheck: 'false' });
-  if (isBinary) value.value = toHex(entry.value);
-  else value.value = isCompact ? indented : text;
+  value.value = isBinary ? toHex(entry.value) : text;
   const isHex = h('input', { type: 'checkbox', checked: isBinary, oninput: convert });
-  const hasTtl = Boolean(entry) && entry.lease !== '0';
-  const ttl = h('input', { placeholder: hasTtl ? 'unchanged' : 'none', pattern: '([0-9]+(ms|s|m|h|d))+' });
+  const ttl = h('input', { pattern: '([0-9]+(ms|s|m|h|d))+' });
   const removesTtl = h('input', { type: 'checkbox', oninput: () => (ttl.disabled = removesTtl.checked) });
+  const removesTtlRow = h('label.row', {}, removesTtl, 'Never expire');
   const result = h('div.stack', { role: 'alert' });
+  /** Whether the key had a TTL or a lease when the user last saw it, in the form or in a conflict. */
+  let hasTtl;
+  showTtlOf(entry);
 
   const syntax = h('div', { role: 'status' });
-  const inputs = () => JSON.stringify([name.value, toBytes(), expiry()]);
+  const layouts = h(
+    'div.actions',
+    {},
+    button('Indent JSON', () => reformat(indentJson), 'small'),
+    button('Compact JSON', () => reformat(compactJson), 'small'),
+  );
+  const inputs = () => JSON.stringify([name.value, toBytes(), ttl.value, removesTtl.checked]);
   const initial = inputs();
   /** The last write whose outcome is unknown. */
   let unconfirmed;
+
+  function showTtlOf(version) {
+    hasTtl = hasLease(version);
+    ttl.placeholder = hasTtl ? 'unchanged' : 'none';
+    removesTtlRow.hidden = !hasTtl && !removesTtl.checked;
+  }
 
   /** Returns the fields of a put that give the key the TTL which the form shows. */
   function expiry() {
@@ -77,14 +95,9 @@ function editor(key, entry) {
     return ttl.value ? { ttl: ttl.value } : { keep_ttl: hasTtl };
   }
 
-  /** Returns JSON on one line, even if it is invalid. Any other text stays as it is. */
-  function toOneLine(typed) {
-    return compactJson(typed) ?? (/^\s*[{[]/.test(typed) ? unindentJson(typed) : typed);
-  }
-
+  /** A text area turns CRLF into LF. */
   function typedBytes() {
-    const typed = isCompact ? toOneLine(value.value) : value.value;
-    return fromText(hasCrlf ? typed.replaceAll('\n', '\r\n') : typed);
+    return fromText(hasCrlf ? value.value.replaceAll('\n', '\r\n') : value.value);
   }
 
   /** Returns null if the hex digits are invalid. */
@@ -94,7 +107,7 @@ function editor(key, entry) {
 
   /** Returns the syntax error of a value that was JSON, or that begins like it. */
   function syntaxError() {
-    const isJson = indented !== null || /^\s*(\{\s*"|\[\s*[{"])/.test(value.value);
+    const isJson = wasJson || /^\s*(\{\s*"|\[\s*[{"])/.test(value.value);
     const error = !isHex.checked && isJson ? jsonError(value.value) : null;
     // The browser's message quotes the value.
     return error && entry ? masked(error) : error;
@@ -104,6 +117,19 @@ function editor(key, entry) {
     element.classList.toggle('unsaved', inputs() !== initial);
     const error = syntaxError();
     fill(syntax, error && notice('warning', 'This is not valid JSON. ', error));
+    offerLayouts();
+  }
+
+  function offerLayouts() {
+    layouts.hidden = isHex.checked || !isJsonDocument(value.value);
+  }
+
+  function reformat(layout) {
+    if (value.readOnly) return;
+    const formatted = layout(value.value);
+    if (formatted === null) return fill(syntax, notice('warning', 'This JSON is too long to indent.'));
+    value.value = formatted;
+    onInput();
   }
 
   const submit = () => save(entry ? key : fromLabel(name.value), entry?.mod_revision ?? 0);
@@ -120,7 +146,6 @@ function editor(key, entry) {
       isHex.checked = true;
       return fill(result, notice('error', 'These bytes are not plain text, so edit them as hex.'));
     }
-    isCompact &&= compactJson(converted) === converted;
     value.value = converted;
     hasCrlf = usesCrlf(converted);
     fill(result);
@@ -131,9 +156,6 @@ function editor(key, entry) {
     if (bytes === null) return fill(result, notice('error', 'Write two hex digits for each byte.'));
     const error = syntaxError();
     if (error && !(await confirm('Save invalid JSON?', error, 'Save anyway'))) return;
-    const dropsTtl = revision === 0 && expiry().keep_ttl;
-    const warning = 'The old key had a TTL or a lease. The new one will never expire, unless you enter a TTL.';
-    if (dropsTtl && !(await confirm('Create it without a TTL?', warning, 'Create it'))) return;
     const attempt = { target, bytes, inputs: inputs() };
     fill(result);
     // Text that is typed during the write would be lost.
@@ -141,10 +163,7 @@ function editor(key, entry) {
     setReadOnly(true);
     try {
       const { succeeded, current } = await put(attempt, revision);
-      if (!succeeded) {
-        const overwrite = () => save(target, current?.mod_revision ?? 0);
-        return showOutcome(result, toLabel(target), conflict(current, revision, bytes, overwrite));
-      }
+      if (!succeeded) return showOutcome(result, toLabel(target), offerOverwrite(attempt, revision, current));
       element.classList.remove('unsaved');
       // The user may have left while the write was waiting.
       if (result.isConnected) location.hash = link('key', { key: target });
@@ -160,6 +179,22 @@ function editor(key, entry) {
     }
   }
 
+  /** Reports a conflict. From now on, the TTL field refers to the `current` entry, which a write would replace. */
+  function offerOverwrite({ target, bytes }, revision, current) {
+    if (!current) {
+      return notice('error', 'Not applied. The key has been deleted. ', button('Create it again', () => recreate(target)));
+    }
+    const ttlNote = describeTtl(hasTtl, hasLease(current));
+    showTtlOf(current);
+    return conflict(current, [describeWrite(current, revision, bytes), ttlNote], () => save(target, current.mod_revision));
+  }
+
+  async function recreate(target) {
+    const warning = 'The old key had a TTL or a lease. The new one will never expire, unless you enter a TTL.';
+    if (expiry().keep_ttl && !(await confirm('Create it without a TTL?', warning, 'Create it'))) return;
+    await save(target, 0);
+  }
+
   /** Like `compareAndSet`. An earlier attempt whose response was lost does not count as a conflict. */
   async function put(attempt, revision) {
     const fields = { value_base64: btoa(attempt.bytes), ...expiry() };
@@ -171,16 +206,16 @@ function editor(key, entry) {
     return compareAndSet(attempt.target, current.mod_revision, 'put', fields);
   }
 
-  const valueField = field('Value', value, isCompact && 'The JSON is indented for editing, and saved on one line again.');
+  const valueField = field('Value', value);
   const element = form(
     'form.card.stack',
     submit,
     !entry && field('Key', name, 'Write \\xNN for any byte, and \\\\ for a backslash.'),
     entry ? revealable(valueField) : valueField,
     syntax,
-    h('label.row', {}, isHex, 'Edit as hex'),
+    h('div.row', {}, h('label.row.grow', {}, isHex, 'Edit as hex'), layouts),
     field('TTL', ttl, 'Deletes the key after this time, for example 30s or 1h30m.'),
-    hasTtl && h('label.row', {}, removesTtl, 'Never expire'),
+    removesTtlRow,
     result,
     h(
       'div.actions',
@@ -190,23 +225,28 @@ function editor(key, entry) {
     ),
   );
   element.oninput = onInput;
+  offerLayouts();
   return element;
 }
 
-/** Shows the change that the user has not seen, and offers to overwrite it. */
-function conflict(current, expectedRevision, ownValue, overwrite) {
-  if (!current) return notice('error', 'Not applied. The key has been deleted. ', button('Create it again', overwrite));
-  const { formats, best } = formatsOf(current.value);
+function describeWrite(current, expectedRevision, ownValue) {
   const revision = integer(current.mod_revision);
-  let message = `Not applied. Another client wrote this value at revision ${revision}.`;
-  if (current.value === ownValue) {
-    message = `Not applied, but the key already has this value, since revision ${revision}.`;
-  } else if (expectedRevision === 0) {
-    message = 'Not applied. This key already exists, with this value.';
-  }
+  if (current.value === ownValue) return `Not applied, but the key already has this value, since revision ${revision}.`;
+  if (expectedRevision === 0) return 'Not applied. This key already exists. Its stored value is below.';
+  return `Not applied. Another client wrote this value at revision ${revision}.`;
+}
+
+function describeTtl(hadTtl, hasTtl) {
+  if (!hasTtl) return hadTtl && 'The key no longer has a TTL or a lease.';
+  return 'The key has a TTL or a lease. Overwriting keeps it, unless you enter a TTL or choose Never expire.';
+}
+
+/** Shows the change that the user has not seen, and offers to overwrite it. */
+function conflict(current, messages, overwrite) {
+  const { formats, best } = formatsOf(current.value);
   return notice(
     'error',
-    h('p', {}, message),
+    messages.map((message) => message && h('p', {}, message)),
     revealable(h(`pre.value.${best}`, { tabindex: 0 }, formats[best]())),
     button('Overwrite it', overwrite, 'danger'),
   );

@@ -47,12 +47,6 @@ export function jsonError(text) {
 /** Removes the white space between the tokens of JSON, or returns null if the text is not JSON. */
 export const compactJson = (text) => (jsonError(text) ? null : text.replace(/("[^"\\]*(?:\\.[^"\\]*)*")|\s+/g, '$1'));
 
-/** Removes what `indentJson` has added, from a text that is no longer valid JSON. Other spaces stay. */
-export function unindentJson(text) {
-  const lines = text.split('\n').map((line) => line.trimStart());
-  return lines.map((line) => line.replace(/^("[^"\\]*(?:\\.[^"\\]*)*":) /, '$1')).join('');
-}
-
 /**
  * Indents JSON, or returns null if the text is not JSON or the result is too long. It keeps every
  * token as it is, whereas `JSON.stringify` would round large numbers and drop duplicate names.

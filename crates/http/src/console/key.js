@@ -3,7 +3,7 @@
 import * as api from './api.js';
 import { toArray, toLabel } from './bytes.js';
 import { button, confirm, download, facts, h, notice, patch, showOutcome, singleClick } from './dom.js';
-import { compareAndSet, toEntry } from './editor.js';
+import { compareAndSet, hasLease, toEntry } from './editor.js';
 import { integer, size } from './format.js';
 import { historyCard } from './history.js';
 import { keysView } from './keys.js';
@@ -15,8 +15,6 @@ import { deletedNotice } from './undo.js';
 import { fileName, valueCard } from './value.js';
 
 const changedNotice = (...actions) => notice('error', 'Not applied. The key has changed since you opened it.', actions);
-
-const hasLease = (version) => Boolean(version) && version.lease !== '0';
 
 export function keyView({ key, format }, signal) {
   if (!key) return keysView({}, signal);

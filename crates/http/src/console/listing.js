@@ -1,11 +1,11 @@
 // The folders and the keys under a prefix. Each list has its own pages, so neither hides the other.
 
-import { fromField, toLabel, toLine, toText } from './bytes.js';
+import { fromField, toLabel } from './bytes.js';
 import { h, table } from './dom.js';
 import { count, duration, integer, size } from './format.js';
-import { masked } from './mask.js';
 import { read } from './monitor.js';
 import { delimitersAfter, link, parentOf, staleNotice } from './paths.js';
+import { preview } from './value.js';
 
 const PAGE_ENTRIES = 50;
 // The server examines up to 16,000 keys per request. After this many requests, the user must click Continue.
@@ -126,18 +126,9 @@ function row(json, name) {
     'tr',
     {},
     h('td.mono', {}, h('a.file', { href: link('key', { key }) }, name(key))),
-    h('td.mono.preview', {}, masked(preview(fromField(json, 'value'), json.size_bytes))),
+    h('td.mono.preview', {}, preview(fromField(json, 'value'), json.size_bytes)),
     h('td', {}, json.left_ms !== undefined && h('span.badge', {}, duration(json.left_ms / 1000))),
     h('td.muted', {}, size(json.size_bytes)),
     h('td.muted', {}, integer(json.mod_revision)),
   );
-}
-
-/** Returns the start of a value as one line. */
-function preview(start, length) {
-  const isCut = start.length < length;
-  // The cut may have split a character.
-  const whole = isCut ? start.replace(/[\xc2-\xf4][\x80-\xbf]*$/, '') : start;
-  if (length === 0 || toText(whole) === null) return h('em.muted', {}, length ? 'binary' : 'empty');
-  return toLine(whole.replace(/[\t\r\n][\t\r\n ]*/g, ' ')) + (isCut ? '…' : '');
 }

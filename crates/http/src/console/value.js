@@ -2,8 +2,8 @@
 
 import { toHexDump, toLine, toText } from './bytes.js';
 import { h } from './dom.js';
-import { indentJson, size } from './format.js';
-import { revealable } from './mask.js';
+import { compactJson, indentJson, jsonError, size } from './format.js';
+import { masked, revealable } from './mask.js';
 import { link } from './paths.js';
 
 // Browsers take seconds to lay out more.
@@ -17,10 +17,23 @@ export const usesCrlf = (text) => text.includes('\r\n') && !/(?<!\r)\n/.test(tex
 /** Returns whether a text area can hold a text, given that the editor restores CRLF. */
 export const isPlain = (text) => text !== null && !CONTROL.test(usesCrlf(text) ? text.replaceAll('\r\n', '') : text);
 
+/** Returns whether a text is a JSON object or array. */
+export const isJsonDocument = (text) => text !== null && /^\s*[{[]/.test(text) && jsonError(text) === null;
+
+/** Draws the `start` of a value of `length` bytes as one line of a table. */
+export function preview(start, length) {
+  const isCut = start.length < length;
+  // The cut may have split a character.
+  const whole = isCut ? start.replace(/[\xc2-\xf4][\x80-\xbf]*$/, '') : start;
+  if (length === 0 || toText(whole) === null) return masked(h('em.muted', {}, length ? 'binary' : 'empty'));
+  return masked(toLine(whole.replace(/[\t\r\n][\t\r\n ]*/g, ' ')) + (isCut ? '…' : ''));
+}
+
 /** Returns the name for a download: the end of the key, with an extension that suits the value. */
 export function fileName(key, value) {
   const name = (toText(key) ?? '').split(/[/:]/).at(-1).replace(/[^\p{L}\p{N}._-]/gu, '_').replace(/^\.+/, '');
-  const extension = { json: 'json', text: 'txt', hex: 'bin' }[formatsOf(value).best];
+  const text = toText(value);
+  const extension = isJsonDocument(text) ? 'json' : { text: 'txt', hex: 'bin' }[formatsOf(value).best];
   return name.includes('.') ? name : `${name || 'value'}.${extension}`;
 }
 
@@ -35,7 +48,8 @@ export function formatsOf(value) {
     hex: () => toHexDump(start),
   };
   if (text === null) return { formats, best: 'hex' };
-  return { formats, best: json?.includes('\n') ? 'json' : 'text' };
+  // Indentation would hide the layout of JSON that has one.
+  return { formats, best: json?.includes('\n') && compactJson(text) === text ? 'json' : 'text' };
 }
 
 export function valueCard(key, value, wanted) {
@@ -51,7 +65,7 @@ export function valueCard(key, value, wanted) {
       'div.row',
       {},
       h('h2.grow', {}, 'Value'),
-      h('nav.tabs', { 'aria-label': 'Format' }, Object.entries({ text: 'Text', json: 'JSON', hex: 'Hex' }).map(tab)),
+      h('nav.tabs', { 'aria-label': 'Format' }, Object.entries({ text: 'Text', json: 'Indented JSON', hex: 'Hex' }).map(tab)),
     ),
     value === ''
       ? h('p.empty', {}, 'The value is empty.')

@@ -8,11 +8,12 @@ const entry = async (key) => JSON.parse(await request('GET', `/v1/kv?key=${key}`
 story(async ({ page, see, click, check }) => {
   const open = (view) => page.goto(`${members[0]}/#/${view}`);
 
-  // The TTL "none" also applies when the new key replaces one with a TTL.
+  // A new key that replaces one with a TTL can drop it.
   await put('token?ttl=1h', 'old');
   await open('new?prefix=token');
   await page.getByLabel('Value').fill('new');
   await click('Save');
+  await page.getByLabel('Never expire').check();
   await click('Overwrite it');
   await see('Last changed');
   assert.equal((await entry('token')).lease, 0);
@@ -23,20 +24,6 @@ story(async ({ page, see, click, check }) => {
   await click('Save');
   await see('Last changed');
   assert.equal((await entry('token')).lease, 0);
-
-  // Invalid JSON returns to one line, too. Text of another kind keeps its lines.
-  for (const [edit, saved] of [
-    [(text) => text.replace('2', 'two words'), '{"a":[1,two words],"b":"x: y"}'],
-    [() => 'a:\n  b: 1', 'a:\n  b: 1'],
-  ]) {
-    await put('json', '{"a":[1,2],"b":"x: y"}');
-    await open('edit?key=json');
-    await page.getByLabel('Value').fill(edit(await page.getByLabel('Value').inputValue()));
-    await click('Save');
-    await click('Save anyway');
-    await see('Last changed');
-    assert.equal((await entry('json')).value, saved);
-  }
 
   // The operator's own write, whose response was lost, is no conflict for the next edit.
   await open('edit?key=token');
