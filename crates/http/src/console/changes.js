@@ -81,8 +81,8 @@ class Feed {
   }
 }
 
-/** Draws one change. Only the first row of a revision has the time, the user and the Undo button for `scope`. */
-function row(change, isFirst, scope) {
+/** Draws one change. Only the first row of a revision has the time, the user and the button from `undo`. */
+function row(change, isFirst, undo) {
   // Cut before decoding: a value can have megabytes. Base64 needs a multiple of four characters.
   for (const name of ['value', 'value_base64'].filter((name) => name in change)) {
     change[name] = change[name].slice(0, 2 * PREVIEW_BYTES);
@@ -98,8 +98,30 @@ function row(change, isFirst, scope) {
     h('td', {}, h(`span.badge.${change.type}`, {}, change.type)),
     h('td.mono', {}, h('a', { href: link('key', { key }) }, toLabel(key))),
     h('td.mono.muted', {}, value && preview(value.slice(0, PREVIEW_BYTES), value.length)),
-    h('td', {}, isFirst && may('write', keyRange(key)) && undoButton({ ...scope, revision: change.revision })),
+    h('td', {}, isFirst && may('write', keyRange(key)) && undo(change.revision)),
   );
+}
+
+/**
+ * Returns a function that draws the Undo button of a revision on this page. The history's oldest
+ * revision gets none if a compaction has discarded what it replaced, which only the member knows.
+ */
+async function undoButtons({ changes, oldest }, prefix) {
+  // A revision may also have changed keys that the page does not show.
+  const scope = may('read', prefixRange('')) ? {} : { prefix };
+  const isLost = changes.at(-1)?.revision === oldest.revision && (await isCompacted(prefix, oldest.revision - 1));
+  return (revision) =>
+    isLost && revision === oldest.revision ? h('small.muted', {}, 'compacted') : undoButton({ ...scope, revision });
+}
+
+async function isCompacted(prefix, revision) {
+  try {
+    await read('v1/history', { prefix, since: revision, at: revision + 1, limit: 1 });
+    return false;
+  } catch (error) {
+    if (error.status === 410) return true;
+    throw error;
+  }
 }
 
 const groupByRevision = (changes) => [...Map.groupBy(changes, ({ revision }) => revision)];
@@ -121,14 +143,15 @@ async function readChanges(prefix, at) {
 }
 
 /** Returns the `rows` of the revisions up to `at`, and the parameters of the `older` page or the `oldest` moment. */
-async function revisionsPage({ prefix, at }, scope) {
+async function revisionsPage({ prefix, at }) {
   const page = await readChanges(prefix, at);
   const revisions = groupByRevision(page.changes);
   const shown = revisions.slice(0, PAGE_REVISIONS);
   if (shown.length === 0) return { rows: [], oldest: page.oldest };
 
+  const undo = await undoButtons(page, prefix);
   const rows = shown.flatMap(([revision, changes], position) => {
-    const first = changes.slice(0, REVISION_ROWS_MAX).map((change, index) => row(change, index === 0, scope));
+    const first = changes.slice(0, REVISION_ROWS_MAX).map((change, index) => row(change, index === 0, undo));
     const mayContinue = page.cursor && position === revisions.length - 1;
     if (first.length === changes.length && !mayContinue) return first;
     const total = integer(changes.length);
@@ -142,11 +165,12 @@ async function revisionsPage({ prefix, at }, scope) {
 }
 
 /** Like `revisionsPage`, for the changes of one revision. */
-async function singleRevision({ prefix, revision, cursor }, scope) {
+async function singleRevision({ prefix, revision, cursor }) {
   const page = await read('v1/history', { prefix, at: revision, cursor, limit: PAGE_CHANGES });
   const changes = page.changes.filter((change) => String(change.revision) === revision);
   const hasOlder = page.cursor && changes.length === page.changes.length;
-  const rows = changes.map((change, index) => row(change, index === 0, scope));
+  const undo = await undoButtons({ ...page, changes }, prefix);
+  const rows = changes.map((change, index) => row(change, index === 0, undo));
   return { rows, older: hasOlder && { revision, cursor: page.cursor } };
 }
 
@@ -176,8 +200,6 @@ export function changesView(parameters, signal) {
   const problem = h('div', { role: 'status' });
   const list = h('section.card.list');
   const toggle = button('Pause', () => (connection.signal.aborted ? resume() : pause()));
-  // A revision may also have changed keys that the feed does not show.
-  const scope = may('read', prefixRange('')) ? {} : { prefix };
   let connection;
   let shownVersion;
   let isLoading = false;
@@ -221,7 +243,7 @@ export function changesView(parameters, signal) {
   }
 
   async function readPage() {
-    const { rows, older, oldest } = await (revision ? singleRevision : revisionsPage)(parameters, scope);
+    const { rows, older, oldest } = await (revision ? singleRevision : revisionsPage)(parameters);
     return [
       rows.length > 0
         ? table('table.changes', ['Time', 'Revision', 'User', 'Type', 'Key', 'Value', 'Action'], rows)

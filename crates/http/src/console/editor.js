@@ -11,14 +11,12 @@ import { compactJson, indentJson, integer, jsonError } from './format.js';
 import { masked, revealable } from './mask.js';
 import { read } from './monitor.js';
 import { breadcrumbs, link, parentOf, staleNotice } from './paths.js';
-import { formatsOf, isJsonDocument, isPlain, usesCrlf } from './value.js';
+import { hasLease, isJsonDocument, isPlain, usesCrlf, valueBlock } from './value.js';
 
 /** Returns whether the page has an editor with changes that are not saved. */
 export const hasUnsavedEdit = () => document.querySelector('form.unsaved') !== null;
 
 export const toEntry = (json) => json && { ...json, value: fromField(json, 'value') };
-
-export const hasLease = (version) => Boolean(version) && version.lease !== '0';
 
 /** Runs `operation` if the key is still at `revision`; 0 means missing. Otherwise returns the key as it is. */
 export async function compareAndSet(key, revision, operation, fields = {}) {
@@ -243,11 +241,10 @@ function describeTtl(hadTtl, hasTtl) {
 
 /** Shows the change that the user has not seen, and offers to overwrite it. */
 function conflict(current, messages, overwrite) {
-  const { formats, best } = formatsOf(current.value);
   return notice(
     'error',
     messages.map((message) => message && h('p', {}, message)),
-    revealable(h(`pre.value.${best}`, { tabindex: 0 }, formats[best]())),
+    valueBlock(current.value),
     button('Overwrite it', overwrite, 'danger'),
   );
 }

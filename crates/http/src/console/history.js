@@ -6,6 +6,7 @@ import { button, fill, h, notice } from './dom.js';
 import { dateTime, integer } from './format.js';
 import { revealable } from './mask.js';
 import { read } from './monitor.js';
+import { hasLease, valueBlock } from './value.js';
 
 const PAGE_CHANGES = 20;
 
@@ -46,6 +47,19 @@ export function historyCard(key, revert) {
   return { element, update: () => load() };
 }
 
+function difference(before, after) {
+  const isTtlChanged = before && after && hasLease(before) !== hasLease(after);
+  return [
+    revealable(diff(before?.value ?? null, after?.value ?? null)),
+    isTtlChanged && h('p.muted', {}, `This change ${hasLease(after) ? 'added a' : 'removed the'} TTL or lease.`),
+  ];
+}
+
+function withoutPrevious(after) {
+  const note = `The value before this change is compacted.${after ? ' This is the value after it.' : ''}`;
+  return [h('p.muted', {}, note), after && valueBlock(after.value)];
+}
+
 function item(change, isNewest, revert) {
   const version = (json) => (json?.version ? { value: fromField(json, 'value'), lease: json.lease } : null);
   const before = version(change.prev);
@@ -56,7 +70,7 @@ function item(change, isNewest, revert) {
   const show = () =>
     fill(
       body,
-      revealable(diff(before?.value ?? null, after?.value ?? null)),
+      isBeforeKnown ? difference(before, after) : withoutPrevious(after),
       revert && isBeforeKnown && button('Revert to before this change', () => revert(before), 'small'),
     );
   if (isNewest) show();

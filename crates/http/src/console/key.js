@@ -3,7 +3,7 @@
 import * as api from './api.js';
 import { toArray, toLabel } from './bytes.js';
 import { button, confirm, download, facts, h, notice, patch, showOutcome, singleClick } from './dom.js';
-import { compareAndSet, hasLease, toEntry } from './editor.js';
+import { compareAndSet, toEntry } from './editor.js';
 import { integer, size } from './format.js';
 import { historyCard } from './history.js';
 import { keysView } from './keys.js';
@@ -12,7 +12,7 @@ import { follow, read } from './monitor.js';
 import { breadcrumbs, link, staleNotice } from './paths.js';
 import { keyRange, may } from './session.js';
 import { deletedNotice } from './undo.js';
-import { fileName, valueCard } from './value.js';
+import { fileName, hasLease, valueCard } from './value.js';
 
 const changedNotice = (...actions) => notice('error', 'Not applied. The key has changed since you opened it.', actions);
 

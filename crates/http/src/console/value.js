@@ -11,6 +11,9 @@ const SHOWN_BYTES_MAX = 256 * 1024;
 /** A text area changes line ends, and hides other control characters. */
 const CONTROL = /[\0-\x08\x0b-\x1f\x7f]/;
 
+/** Returns whether a version of a key exists, and has a TTL or a lease. */
+export const hasLease = (version) => Boolean(version) && version.lease !== '0';
+
 /** Returns whether all lines of a text end with CRLF. */
 export const usesCrlf = (text) => text.includes('\r\n') && !/(?<!\r)\n/.test(text);
 
@@ -38,7 +41,7 @@ export function fileName(key, value) {
 }
 
 /** Returns a function that renders the value for each of its `formats`, and the name of the `best` one. */
-export function formatsOf(value) {
+function formatsOf(value) {
   const text = toText(value);
   const json = text !== null && value.length <= SHOWN_BYTES_MAX ? indentJson(text) : null;
   const start = value.slice(0, SHOWN_BYTES_MAX);
@@ -50,6 +53,20 @@ export function formatsOf(value) {
   if (text === null) return { formats, best: 'hex' };
   // Indentation would hide the layout of JSON that has one.
   return { formats, best: json?.includes('\n') && compactJson(text) === text ? 'json' : 'text' };
+}
+
+/** Draws a value as it is stored: as text, or else as hex. */
+export function valueBlock(value) {
+  const { formats, best } = formatsOf(value);
+  return drawAs(best === 'hex' ? 'hex' : 'text', formats, value);
+}
+
+function drawAs(format, formats, value) {
+  if (value === '') return h('p.empty', {}, 'The value is empty.');
+  return [
+    revealable(h(`pre.value.${format}`, { tabindex: 0 }, formats[format]())),
+    value.length > SHOWN_BYTES_MAX && h('small.muted', {}, `This is only the first ${size(SHOWN_BYTES_MAX)}.`),
+  ];
 }
 
 export function valueCard(key, value, wanted) {
@@ -67,10 +84,6 @@ export function valueCard(key, value, wanted) {
       h('h2.grow', {}, 'Value'),
       h('nav.tabs', { 'aria-label': 'Format' }, Object.entries({ text: 'Text', json: 'Indented JSON', hex: 'Hex' }).map(tab)),
     ),
-    value === ''
-      ? h('p.empty', {}, 'The value is empty.')
-      : revealable(h(`pre.value.${format}`, { tabindex: 0 }, formats[format]())),
-    value.length > SHOWN_BYTES_MAX &&
-      h('small.muted', {}, `This is the first ${size(SHOWN_BYTES_MAX)}. Download the value to see all of it.`),
+    drawAs(format, formats, value),
   );
 }
