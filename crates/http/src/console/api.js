@@ -8,7 +8,7 @@ import { sentence } from './format.js';
 // Longer than the server's default request timeout, whose error says more than ours.
 const TIMEOUT_MS = 15_000;
 
-let authorization = null;
+let authorization;
 let askForLogin;
 /** While the user logs in again, other requests wait for this promise. */
 let pendingLogin = null;
@@ -34,10 +34,12 @@ export const noResponse = () => new ApiError(0, { detail: 'the member did not re
 
 /**
  * Returns the response if it is a success. A `signal` replaces the timeout. `login` holds the
- * headers of an attempt to log in. Such a request neither waits for a login nor asks for one.
+ * headers of an attempt to log in. Such a request neither waits for a login nor asks for one. A
+ * request with `isImpatient` fails with a 401 instead of waiting.
  */
 export async function send(method, path, options = {}) {
-  const { query = {}, json, accept = '*/*', timeoutMs = TIMEOUT_MS, signal, login } = options;
+  const { query = {}, json, accept = '*/*', timeoutMs = TIMEOUT_MS, signal, login, isImpatient } = options;
+  if (pendingLogin && isImpatient) throw new ApiError(401, { detail: 'the user is logging in' });
   if (!login) await pendingLogin;
   const credentials = login ?? (authorization ? { authorization } : {});
   const response = await fetch(path + toQuery(query), {
@@ -51,7 +53,8 @@ export async function send(method, path, options = {}) {
   });
   if (response.ok) return response;
   if (response.status === 401 && !login) {
-    logInAgain();
+    // The user may have logged in since this request was sent.
+    if (credentials.authorization === authorization) logInAgain();
     return send(method, path, options);
   }
   // Only the server itself can vouch that a write was not applied. A proxy's error has no outcome.

@@ -54,13 +54,13 @@ const main = document.querySelector('main');
 const banner = document.querySelector('#banner');
 const login = document.querySelector('#login');
 const view = document.querySelector('#view');
-/** Aborts when the user leaves the current view. */
-let leave = new AbortController();
+/** Aborts when the user leaves the current view. It is null before the first view. */
+let leave = null;
 
 function route() {
   const [, name = '', query = ''] = location.hash.match(/^#\/(\w*)\??(.*)/) ?? [];
   const [tab, create] = VIEWS.get(name) ?? VIEWS.get('');
-  leave.abort();
+  leave?.abort();
   document.querySelector('dialog')?.close();
   leave = new AbortController();
   document.title = `${tab} · raftkv`;
@@ -83,12 +83,15 @@ function renderFrame() {
   patch(
     account,
     h(`span.connection.${connectionLevel()}`, {}, self?.name),
-    session.user && [h('span.muted', {}, session.user), button('Log out', onLogOut, 'small')],
+    session.user && [h('span.muted', { title: session.user }, session.user), button('Log out', onLogOut, 'small')],
   );
   patch(banner, outageBanner());
 }
 
 function outageBanner() {
+  if (monitor.isConnected && monitor.isDenied) {
+    return monitor.isStale ? outage('is not ready.', 'It may have no quorum. You can still log in.') : null;
+  }
   if (monitor.isConnected && monitor.cluster.hasQuorum) return null;
   if (monitor.isDemo) return demoOutage();
   return monitor.isConnected ? withoutQuorum() : disconnected();
@@ -152,10 +155,11 @@ async function followSession() {
 async function logIn(reason) {
   const { user } = session;
   view.hidden = true;
+  document.querySelector('dialog')?.close();
   await askForLogin(login, reason);
   // Another user must neither see this view, nor send the requests that wait. The promise never
-  // resolves, so nothing continues until the page has reloaded.
-  if (monitor.cluster && session.user !== user) await new Promise(() => location.reload());
+  // resolves, so nothing continues until the page has reloaded. Without authentication, there is no user.
+  if (leave && session.user !== null && session.user !== user) await new Promise(() => location.reload());
   fill(login);
   view.hidden = false;
   main.focus();

@@ -21,6 +21,8 @@ export const monitor = Object.assign(new EventTarget(), {
   cluster: null,
   seenAt: null,
   isConnected: true,
+  /** Whether the member responds, but rejects the login. `cluster` is then out of date. */
+  isDenied: false,
   /** Whether the member lacks a quorum, so that its data may be out of date. */
   isStale: false,
   /** Whether `raftkv demo` serves the page. */
@@ -34,33 +36,57 @@ export const monitor = Object.assign(new EventTarget(), {
 /** Polls once, and then keeps polling in the background. */
 export async function poll() {
   const { isStale: wasStale, isConnected: wasConnected } = monitor;
-  let report;
   try {
-    const options = { timeoutMs: TIMEOUT_MS };
-    // Both requests may wait for a frozen member, so they run concurrently. A failure counts below.
-    const verdictRequest = api.call('GET', 'v1/verdict', options);
-    verdictRequest.catch(() => {});
-    report = await api.call('GET', 'v1/positions', options);
-    monitor.isDemo = 'faults' in report;
-    recordFaults(report.faults ?? []);
-    const verdict = await verdictRequest;
-    const cluster = describe(await api.call('GET', 'status', options), verdict, report.positions);
-    if (!wasConnected) record('ok', `Reconnected to ${cluster.self.name}.`);
-    recordChanges(monitor.cluster, cluster);
-    recordFindings(monitor.cluster, cluster);
-    Object.assign(monitor, { cluster, seenAt: Date.now(), isConnected: true, isStale: !cluster.leader });
+    await readCluster().catch((error) => {
+      if (error.status !== 401 && error.status !== 403) throw error;
+      return readWithoutLogin();
+    });
   } catch (error) {
     if (!(error instanceof api.ApiError)) throw error;
     const server = monitor.isDemo ? 'the cluster' : monitor.cluster?.self.name;
     if (wasConnected) record('error', `Lost the connection to ${server ?? 'this member'}.`);
-    // If the demo itself is gone, its commands are no advice.
-    if (!report) monitor.faults = [];
     monitor.isConnected = false;
   } finally {
     setTimeout(poll, POLL_MS);
   }
   monitor.dispatchEvent(new Event('update'));
   if (wasStale !== monitor.isStale || wasConnected !== monitor.isConnected) monitor.dispatchEvent(new Event('change'));
+}
+
+async function readCluster() {
+  const options = { timeoutMs: TIMEOUT_MS, isImpatient: true };
+  // Both requests may wait for a frozen member, so they run concurrently. A failure counts below.
+  const verdictRequest = api.call('GET', 'v1/verdict', options);
+  verdictRequest.catch(() => {});
+  const report = await api.call('GET', 'v1/positions', options).catch((error) => {
+    // If the demo itself is gone, its commands are no advice.
+    monitor.faults = [];
+    throw error;
+  });
+  monitor.isDemo = 'faults' in report;
+  recordFaults(report.faults ?? []);
+  const verdict = await verdictRequest;
+  const cluster = describe(await api.call('GET', 'status', options), verdict, report.positions);
+  recordConnection(cluster);
+  recordChanges(monitor.cluster, cluster);
+  recordFindings(monitor.cluster, cluster);
+  Object.assign(monitor, { cluster, seenAt: Date.now(), isConnected: true, isDenied: false, isStale: !cluster.leader });
+}
+
+/** Learns what a member tells any client: that it is alive, and whether it is ready. */
+async function readWithoutLogin() {
+  const options = { timeoutMs: TIMEOUT_MS, login: {} };
+  const isReady = await api.text('GET', 'readyz', options).then(
+    () => true,
+    // A proxy whose member is down responds with an error, too, but cannot serve `/version`.
+    () => api.text('GET', 'version', options).then(() => false),
+  );
+  recordConnection(monitor.cluster);
+  Object.assign(monitor, { isConnected: true, isDenied: true, isStale: !isReady });
+}
+
+function recordConnection(cluster) {
+  if (!monitor.isConnected) record('ok', `Reconnected to ${cluster?.self.name ?? 'this member'}.`);
 }
 
 /** Reads keys. Without a quorum, it reads the member's own state instead, and sets `isStale`. */

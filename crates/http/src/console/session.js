@@ -7,6 +7,7 @@ import { fromField, fromText } from './bytes.js';
 const STORAGE_KEY = 'raftkv.session';
 const WARNING_KEY = 'raftkv.logout-warning';
 const WHOAMI = 'v1/auth/whoami';
+const WRONG_PASSWORD = 'the user name or the password is wrong';
 
 /** Dispatches `change` when the user or the user's permissions have changed. */
 export const session = Object.assign(new EventTarget(), {
@@ -19,10 +20,14 @@ export const session = Object.assign(new EventTarget(), {
   hasLogin: false,
 });
 
+export async function isAuthEnabled() {
+  const { enabled } = await api.call('GET', 'v1/auth', { query: { consistency: 'stale' }, login: {} });
+  return enabled;
+}
+
 /** Continues the session of this tab. Returns false if the user must log in. */
 export async function resume() {
-  const { enabled } = await api.call('GET', 'v1/auth', { query: { consistency: 'stale' } });
-  if (!enabled) return true;
+  if (!(await isAuthEnabled())) return true;
   const stored = JSON.parse(sessionStorage.getItem(STORAGE_KEY));
   api.identify(stored?.authorization);
   session.hasLogin = stored !== null;
@@ -34,10 +39,30 @@ export async function logIn(user, password) {
     const { token } = await api.call('POST', 'v1/auth/tokens', { json: { user, password }, login: {} });
     await beginAndRemember({ authorization: `Bearer ${token}` });
   } catch (error) {
+    if (error.status === 401) throw new api.ApiError(401, { detail: WRONG_PASSWORD });
     if (error.status !== 503 && error.status !== 504) throw error;
-    // A token needs a quorum, but a member can check a password alone. The password stays in memory.
-    await begin({ authorization: `Basic ${btoa(fromText(`${user}:${password}`))}` });
+    await logInWithoutQuorum(user, password);
   }
+}
+
+/** A token needs a quorum, but a member can check a password alone. The password stays in memory. */
+async function logInWithoutQuorum(user, password) {
+  try {
+    await begin({ authorization: `Basic ${btoa(fromText(`${user}:${password}`))}` });
+  } catch (error) {
+    if (error.status === 401) throw new api.ApiError(401, { detail: WRONG_PASSWORD });
+    // Only after a mismatch does the member need a leader, to ask whether the password has changed.
+    if (error.code !== 'unavailable') throw error;
+    const advice = 'You can log in without a quorum, but this member may have missed a recent change of the password';
+    throw new api.ApiError(401, { detail: `${WRONG_PASSWORD}, as far as this member knows. ${advice}` });
+  }
+}
+
+/** Drops the login after an operator has turned authentication off. */
+export async function continueWithoutLogin() {
+  await begin({});
+  session.hasLogin = false;
+  sessionStorage.removeItem(STORAGE_KEY);
 }
 
 export const logInWithCertificate = () => beginAndRemember({});

@@ -14,7 +14,7 @@ story(async ({ page, see, click, check }) => {
 
   await page.goto(`${url}/#/keys`);
   await logIn('ann', 'wrong');
-  await page.locator('.notice.error').waitFor();
+  await see('The user name or the password is wrong.');
   await check('login');
   await logIn('ann', 'password');
   await see('The user ann may not read all keys here.');
@@ -75,6 +75,8 @@ story(async ({ page, see, click, check }) => {
   assert.equal(await page.locator('body').innerText(), 'Logging out…');
   await route.continue();
   await see('Your token was not revoked');
+  await logIn('admin', 'wrong');
+  await see('The user name or the password is wrong, as far as this member knows.');
   await logIn('admin', 'password');
   await see('The cluster has no quorum');
 }, /Failed to load resource/);
