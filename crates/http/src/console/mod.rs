@@ -41,6 +41,7 @@ const FILES: &[(&str, &str)] = files![
     "keys.js",
     "leases.js",
     "listing.js",
+    "locks.js",
     "log.js",
     "login.js",
     "mask.js",

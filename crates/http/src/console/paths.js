@@ -2,7 +2,10 @@
 
 import { fromLabel, toLabel, toQuery } from './bytes.js';
 import { form, h, notice, table } from './dom.js';
+import { integer } from './format.js';
 import { END_OF_KEYS, session } from './session.js';
+
+const PAGE_ITEMS = 50;
 
 /**
  * Returns the characters that end a folder's name after `prefix`. Redis applications use the colon.
@@ -13,6 +16,28 @@ export const delimitersAfter = (prefix) => (prefix.includes('/') ? '/' : '/:');
 export const ACCESS = { read: 'read', write: 'write', readwrite: 'read and write' };
 
 export const link = (view, parameters = {}) => `#/${view}${toQuery(parameters)}`;
+
+export const leaseLink = (id) => h('a', { href: link('lease', { id }) }, id);
+
+export const keyLink = (key) => h('div', {}, h('a.mono', { href: link('key', { key }) }, toLabel(key)));
+
+/** Returns the `page` of a list that starts at the view's parameter `name`, and a `heading` that links to the others. */
+export function paginate(title, items, view, parameters, name) {
+  // The list may have shrunk since the link to this page was made.
+  const lastPage = Math.floor((items.length - 1) / PAGE_ITEMS) * PAGE_ITEMS;
+  const first = Math.max(0, Math.min(Number(parameters[name]) || 0, lastPage));
+  const page = items.slice(first, first + PAGE_ITEMS);
+  const range = page.length < items.length && `${integer(first + 1)}–${integer(first + page.length)} of `;
+  const to = (offset, label) => h('a.button.small', { href: link(view, { ...parameters, [name]: offset }) }, label);
+  const heading = h(
+    'div.row',
+    {},
+    h('h2.grow', {}, title, page.length > 0 && h('span.muted', {}, range, integer(items.length))),
+    first > 0 && to(Math.max(0, first - PAGE_ITEMS), 'Previous'),
+    first + PAGE_ITEMS < items.length && to(first + PAGE_ITEMS, 'Next'),
+  );
+  return { page, heading };
+}
 
 /** Returns the prefix up to the last delimiter. */
 export const parentOf = (key) => key.slice(0, key.lastIndexOf(key.includes('/') ? '/' : ':') + 1);

@@ -67,6 +67,7 @@ story(async ({ page, see, click, check }) => {
   assert.equal(download.suggestedFilename(), 'limits.json');
 
   await click('Edit');
+  await click('Indent JSON');
   assert.equal(await page.getByLabel('Value').inputValue(), '{\n  "max": 20\n}');
   await page.getByLabel('Value').fill('{\n  "max": 30,\n}');
   await see('This is not valid JSON.');
@@ -76,6 +77,7 @@ story(async ({ page, see, click, check }) => {
   await click('Cancel');
   await page.locator('dialog').waitFor({ state: 'detached' });
   await page.getByLabel('Value').fill('{\n  "max": 30\n}');
+  await click('Compact JSON');
   await click('Save');
   await see('Last changed');
   assert.equal(String(await request('GET', '/v1/kv/config/limits')), '{"max":30}');
@@ -178,6 +180,19 @@ story(async ({ page, see, click, check }) => {
   await page.locator('.locks').getByText('jobs/report').waitFor();
   await page.goto(`${members[0]}/#/leases?offset=500`);
   await see('51–61 of 61');
+
+  // Locks have their own pages, and a search.
+  for (let id = 100; id < 160; id++) await request('POST', `/v1/locks/batch-${id}?lease=${id}`);
+  await request('POST', '/v1/locks/zz-nightly?lease=100');
+  await click('Leases');
+  await see('1–50 of 63');
+  await page.getByRole('link', { name: 'Next' }).first().click();
+  await see('51–63 of 63');
+  await see('zz-nightly');
+  await page.getByLabel('Part of a lock name').fill('NIGHT');
+  await click('Search');
+  await page.locator('.locks tbody tr:only-child', { hasText: 'zz-nightly' }).waitFor();
+  await check('lock-search');
 
   // The timeline has a finding and its repair.
   const finding = { member: 99, kind: 'log', detail: 'its log differs', unix_millis: Date.now(), is_open: true };
