@@ -6,6 +6,8 @@ import { link } from './paths.js';
 import { may, prefixRange, session } from './session.js';
 
 const LOOPBACK = /^(localhost|127\.[\d.]+|\[::1\])$/;
+// A member can join and leave unseen while the card is not drawn for this long.
+const UNSEEN_MS = 3000;
 const usesTls = location.protocol === 'https:';
 
 /** Returns the cards that apply. Two members tolerate no failure either, so they are offered a third. */
@@ -64,8 +66,21 @@ function addMember(status, leaderId) {
   );
 }
 
+let offer = {};
+
+/**
+ * Returns a random name, which keeps a new member out of the directory of a removed member or an
+ * earlier cluster. It stays the same while the members do, so that the user can select the command.
+ */
+function directorySuffix(members) {
+  const ids = members.map(({ id }) => id).join();
+  const isUnused = offer.ids === ids && Date.now() - offer.drawnAt < UNSEEN_MS;
+  offer = { ids, drawnAt: Date.now(), suffix: isUnused ? offer.suffix : Math.random().toString(36).slice(2, 7) };
+  return offer.suffix;
+}
+
 /** Returns the flags of a member on the leader's machine, which needs its own ports and directory. */
-function localFlags({ members, cluster_id }, leader) {
+function localFlags({ members }, leader) {
   const portOf = (url) => Number(new URL(url).port);
   const used = new Set(members.flatMap(({ urls, client_urls }) => [...urls, ...client_urls]).map(portOf));
   // The page may come from a port that no member advertises, such as that of `--listen-plain`.
@@ -80,7 +95,6 @@ function localFlags({ members, cluster_id }, leader) {
   const peerUrl = new URL(joinUrl);
   peerUrl.port = takePortAfter(joinUrl);
   const port = takePortAfter(leader.client_urls[0]);
-  // The cluster ID keeps the member out of a directory that an earlier cluster has left.
-  const directory = `raftkv-${cluster_id.slice(0, 4)}-${port}`;
+  const directory = `raftkv-${port}-${directorySuffix(members)}`;
   return ['--join', joinUrl, '--advertise-peer', peerUrl.origin, '--port', port, '--data-dir', directory];
 }

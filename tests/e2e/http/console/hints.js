@@ -1,5 +1,5 @@
 // A newcomer pastes the console's commands, which write a key and grow one member into three.
-// BINARY is the path of raftkv, and SPARE_PORTS has four reserved ports.
+// BINARY is the path of raftkv, and SPARE_PORTS has six reserved ports.
 
 const { execSync, spawn } = require('node:child_process');
 const { once } = require('node:events');
@@ -43,13 +43,17 @@ story(async ({ page, see, click, check }) => {
   fs.symlinkSync(process.env.BINARY, `${cwd}/raftkv`);
   const started = [];
   try {
-    for (const ordinal of ['second', 'third']) {
+    for (const [step, ordinal] of ['second', 'second', 'third'].entries()) {
       await see(`Start the ${ordinal} on the same machine`);
-      // Other tests may have the offered ports. The directory is named after one of them.
+      // Other tests may have the offered ports.
       const offered = await commandIn('Add a member');
-      const command = offered.replace(NEW_PORT, () => sparePorts.pop()).replace(/--data-dir \S+/, `$&-${ordinal}`);
+      const command = offered.replace(NEW_PORT, () => sparePorts.pop());
       const child = spawn(`exec ./${command}`, { shell: true, cwd, stdio: ['ignore', 'ignore', 'inherit'] });
       started.push({ child, exit: once(child, 'exit') });
+      if (step > 0) continue;
+      // The operator removes the first new member, whose directory stays.
+      await see('Start the third');
+      await request('DELETE', '/v1/members/2');
     }
     await see('tolerates 1 failure');
     assert.equal(await card('Add a member').count(), 0);
