@@ -97,6 +97,16 @@ export function charts(member) {
   ];
 }
 
+/** Splits the samples where they lack a field, as the latency of a time without requests does. */
+function runsOf(field) {
+  const runs = [[]];
+  for (const sample of samples) {
+    if (sample[field] === undefined) runs.push([]);
+    else runs.at(-1).push(sample);
+  }
+  return runs.filter((run) => run.length > 0);
+}
+
 /** Draws some fields of the samples. The scale ends a little above the peak. */
 function chart(title, fields, format, value, note) {
   const peak = Math.max(0, ...samples.flatMap((sample) => fields.map((field) => sample[field] ?? 0)));
@@ -105,14 +115,15 @@ function chart(title, fields, format, value, note) {
   const span = Math.max(end - samples[0]?.time, 10 * SAMPLE_MS);
   const x = ({ time }) => (WIDTH * (1 - (end - time) / span)).toFixed(1);
   const series = fields.map((field) => {
-    const known = samples.filter((sample) => sample[field] !== undefined);
-    if (!known.some((sample) => sample[field] > 0)) return h('g');
-    const points = known.map((sample) => `${x(sample)},${(HEIGHT * (1 - sample[field] / top)).toFixed(1)}`).join(' ');
+    if (!samples.some((sample) => sample[field] > 0)) return h('g');
+    const runs = runsOf(field);
+    const points = (run) => run.map((sample) => `${x(sample)},${(HEIGHT * (1 - sample[field] / top)).toFixed(1)}`).join(' ');
     return h(
       `g.${field}`,
       {},
-      h('path.area', { d: `M${x(known[0])},${HEIGHT} ${points} V${HEIGHT}` }),
-      h('path.stroke', { d: `M${points}` }),
+      h('path.area', { d: runs.map((run) => `M${x(run[0])},${HEIGHT} ${points(run)} V${HEIGHT}`).join(' ') }),
+      // `h0` draws a single sample as a dot.
+      h('path.stroke', { d: runs.map((run) => `M${points(run)} h0`).join(' ') }),
     );
   });
   return h(

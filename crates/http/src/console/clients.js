@@ -36,6 +36,7 @@ export function clientsView(_parameters, signal) {
         ),
         h('div.clients', { tabindex: 0, role: 'region', 'aria-label': 'Clients' }, table('table', COLUMNS, clients.map(row))),
         omitted > 0 && h('p.empty', {}, `And ${count(omitted, 'less busy client')}.`),
+        h('p.muted', {}, 'Each open console counts as a client, with several requests per second.'),
       ),
     );
   }

@@ -4,7 +4,8 @@ import * as api from './api.js';
 import { charts, startTime } from './charts.js';
 import { describeVote, entryTable, explainFaults } from './demo.js';
 import { diagram, roleOf } from './diagram.js';
-import { button, confirm, download, facts, h, notice, patch, showMissed, singleClick, withCode } from './dom.js';
+import { button, confirm, facts, h, notice, patch, showMissed, withCode } from './dom.js';
+import { downloadControls } from './download.js';
 import { clock, count, dateTime, duration, integer, size } from './format.js';
 import { describeVerdict } from './health.js';
 import { hints } from './hints.js';
@@ -13,9 +14,6 @@ import { memory } from './memory.js';
 import { monitor } from './monitor.js';
 import { session } from './session.js';
 import { settings } from './settings.js';
-
-/** Whether a backup download is running. It continues when the user leaves the view. */
-let isDownloading = false;
 
 export function clusterView(_parameters, signal) {
   const view = h('div.stack');
@@ -133,7 +131,7 @@ function members(cluster, version, report) {
       isDetailed && member === self && version && `version ${version}`,
       isDetailed && member === self && startTime() && `started ${dateTime(startTime())}`,
     ];
-    const canLead = session.isAdmin && leader && member !== leader && candidates.includes(member);
+    const canLead = session.isAdmin && monitor.isConnected && leader && member !== leader && candidates.includes(member);
     return h(
       'li',
       {},
@@ -178,7 +176,7 @@ async function transfer({ id, name }, report) {
     await api.send('POST', `v1/members/${id}/lead`);
     report(null);
   } catch (error) {
-    report(api.writeFailure(error, 'The diagram shows the current leader.'));
+    report(api.writeFailure(error, 'The leader may have changed. It is safe to try again.'));
   }
 }
 
@@ -218,7 +216,7 @@ function backup({ backup, cluster_id }, outcome, report) {
       backup?.log_lacks_space && notice('error', 'The data disk of this member is almost full, and backups share it.'),
       backup?.error && notice('error', `The last attempt failed: ${backup.error.message}`),
     ),
-    h('div.actions', {}, session.isAdmin && downloadButton(cluster_id, report)),
+    h('div.actions', {}, session.isAdmin && downloadControls(cluster_id, report)),
     outcome,
   );
 }
@@ -239,25 +237,4 @@ function coverage({ spans, gaps, damaged, damaged_files, other_histories, verify
     verify_error && notice('warning', `The leader could not verify a file: ${verify_error.message}`),
     ...other_histories.map(describeHistory),
   ];
-}
-
-function downloadButton(clusterId, report) {
-  const onclick = singleClick(() => downloadBackup(clusterId, report));
-  return h('button', { type: 'button', disabled: isDownloading, onclick }, isDownloading ? 'Downloading…' : 'Download a backup');
-}
-
-async function downloadBackup(clusterId, report) {
-  isDownloading = true;
-  report(null);
-  try {
-    const response = await api.send('GET', 'v1/backup', { signal: null });
-    const file = await response.blob();
-    const revision = response.headers.get('x-raft-revision');
-    download(`raftkv-${clusterId}-r${revision}.backup`, file);
-    report(notice('ok', `Downloaded ${size(file.size)} at revision ${revision}.`));
-  } catch (error) {
-    report(notice('error', `The download failed. ${error.message}`));
-  } finally {
-    isDownloading = false;
-  }
 }

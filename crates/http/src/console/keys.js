@@ -60,6 +60,7 @@ async function deletePrefix(prefix) {
   const countKeys = async () => (await api.call('GET', 'v1/kv', { query: { prefix, count_only: true } })).count;
   try {
     let found = await countKeys();
+    if (found === 0) return notice('warning', 'There is nothing to delete.');
     let confirmed;
     // Ask again if the number of keys has grown by more than a tenth meanwhile.
     do {

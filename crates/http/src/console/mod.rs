@@ -31,6 +31,7 @@ const FILES: &[(&str, &str)] = files![
     "diagram.js",
     "diff.js",
     "dom.js",
+    "download.js",
     "editor.js",
     "format.js",
     "health.js",

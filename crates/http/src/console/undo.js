@@ -76,7 +76,7 @@ async function ask(selection, plan) {
   }
   if (writes === 0) {
     sessionStorage.removeItem(STORAGE_KEY);
-    report(selection, resultNotice(plan));
+    report(selection, resultNotice(selection, plan));
     return null;
   }
   const skips = total(plan.excluded);
@@ -111,7 +111,7 @@ async function run(selection, exclusions, { isRepeat = false } = {}) {
   try {
     const result = await send({ ...selection, ...exclusions }, (progress) => showProgress(selection, progress));
     sessionStorage.removeItem(STORAGE_KEY);
-    report(selection, resultNotice(result, isRepeat && 'Finished. '));
+    report(selection, resultNotice(selection, result, isRepeat && 'Finished. '));
   } catch (error) {
     const isUnknown = isRepeat || error.outcome !== 'not_applied';
     if (!isUnknown) sessionStorage.removeItem(STORAGE_KEY);
@@ -141,7 +141,7 @@ function showProgress(selection, { done, total } = {}) {
 }
 
 /** The notice is green only if no key was left out. */
-function resultNotice(result, introduction) {
+function resultNotice(selection, result, introduction) {
   const verb = result.updated + result.deleted > 0 ? 'Reverted' : 'Restored';
   const writes = writesOf(result);
   const hasSkips = total(result.excluded) > 0;
@@ -152,9 +152,12 @@ function resultNotice(result, introduction) {
     describeUndone(result),
     writes + result.already_undone === 0 && 'Nothing was written.',
     describeSkips('Skipped', result.excluded),
+    'changed' in result.excluded && ` To take back the later writes too, run \`${revertCommand(selection)}\`.`,
     hasSkips && keyList(result),
   );
 }
+
+const revertCommand = ({ revision, key }) => `raftkv revert ${key ? 'KEY' : 'PREFIX --prefix'} --to ${revision - 1}`;
 
 function report(selection, message) {
   const dismiss = () => {

@@ -29,6 +29,12 @@ story(async ({ page, see, click, check }) => {
   await click('Dismiss');
   await click('Cluster');
 
+  // The operator cancels a download that hangs.
+  await click('Download a backup');
+  await Promise.all([page.waitForEvent('requestfailed', (sent) => sent.url().endsWith('/backup')), click('Cancel')]);
+  await see('Download a backup');
+  assert.equal(await page.getByText('The download failed.').count(), 0);
+
   // The target loses its oldest backup, and the operator puts it back.
   await see('Restorable from');
   const { backup } = await (await fetch(`${members[0]}/status`)).json();

@@ -105,6 +105,7 @@ story(async ({ page, see, click, check }) => {
   await request('PUT', '/v1/kv/user/1100', 'new');
   await click('Undo');
   await see('Restored 119 keys. Skipped 1 key changed by a later write.');
+  await see(/raftkv revert PREFIX --prefix --to \d+/);
   assert.deepEqual([await get('user/1100'), await get('user/1119')], ['new', 'x']);
 
   // The feed opens with the recent changes under its prefix, and misses none while it is paused.
