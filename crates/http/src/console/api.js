@@ -24,9 +24,9 @@ export const logInAgain = () => (pendingLogin ??= askForLogin().then(() => (pend
 
 /** A failed request. `status` is 0 without a response. `outcome` says whether a write was applied. */
 export class ApiError extends Error {
-  constructor(status, { detail, reason = detail, code, outcome = 'unknown' }) {
+  constructor(status, { detail, reason = detail, code, retryable, outcome = 'unknown' }) {
     super(sentence(reason));
-    Object.assign(this, { status, code, outcome });
+    Object.assign(this, { status, code, retryable, outcome });
   }
 }
 

@@ -174,14 +174,14 @@ const describe = ({ revision, prefix }) => `revision ${revision}${prefix ? ` und
 
 /** A retry starts with a new preview. It cannot help if the history lacks the revision or the room. */
 function failure(error, selection, outcome) {
-  const isFinal = ['compacted', 'history_too_small'].includes(error.code);
+  const isLost = error.code === 'undo_incomplete' && !error.retryable;
+  const isFinal = isLost || ['compacted', 'history_too_small'].includes(error.code);
   return notice('error', outcome, explain(error, selection), ' ', !isFinal && undoButton(selection, 'Retry'));
 }
 
 function explain(error, { revision }) {
   // The server's text names query parameters, which the preview chooses here.
   if (['undo_blocked', 'conflict'].includes(error.code)) return 'A key or a permission has changed since the preview.';
-  if (error.code === 'history_too_small') return `${error.message} Do this soon, before other writes fill the history.`;
   const advice = ` If you have backups, run \`raftkv undo ${revision} --from LOCATION\`.`;
   return error.code === 'compacted' ? error.message + advice : error.message;
 }

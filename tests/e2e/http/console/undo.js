@@ -37,6 +37,17 @@ story(async ({ page, see, click, check }) => {
   await outcome('warning', 'Nothing was written. Skipped 1 key changed by a later write.');
   assert.equal(await get('config'), 'newer');
 
+  // If the member says that a repeat cannot finish an undo, the page shows its advice and no Retry.
+  const error = { status: 504, code: 'undo_incomplete', retryable: false, detail: 'finish it from the backups' };
+  await see('newer');
+  await newestUndo.click();
+  await see('update config');
+  await page.route('**/v1/undo?*', (route) => route.fulfill({ body: `${JSON.stringify({ error })}\n` }), { times: 1 });
+  await click('Undo 1 key');
+  await outcome('error', 'It may be incomplete. Finish it from the backups.');
+  assert.equal(await page.getByRole('button', { name: 'Retry' }).count(), 0);
+  await click('Dismiss');
+
   // A key with a TTL does not come back, and the page says so at each step.
   await put('jobs/lock?ttl=1h', 'v');
   await open('key?key=jobs/lock');
