@@ -70,7 +70,7 @@ async function receive(transfer) {
   try {
     const signal = AbortSignal.any([transfer.cancellation.signal, silence.signal]);
     const response = await api.send('GET', 'v1/backup', { signal });
-    const file = await new Response(response.body.pipeThrough(counter)).blob();
+    const file = await new Response(response.body?.pipeThrough(counter)).blob();
     return { file, revision: response.headers.get('x-raft-revision') };
   } finally {
     clearTimeout(timer);

@@ -1,7 +1,7 @@
 // The login form.
 
 import { ApiError } from './api.js';
-import { button, field, fill, form, h, notice } from './dom.js';
+import { button, field, fill, form, h, notice, patch } from './dom.js';
 import { continueWithoutLogin, isAuthEnabled, logIn, logInWithCertificate } from './session.js';
 
 const POLL_MS = 1000;
@@ -15,11 +15,15 @@ export function askForLogin(parent, reason) {
     const user = h('input', { autocomplete: 'username', autocapitalize: 'none', required: true });
     const password = h('input', { type: 'password', autocomplete: 'current-password', required: true });
     const result = h('div', { role: 'alert' });
-    const attempt = (login) => login.then(resolve, (error) => fill(result, notice('error', error.message)));
+    const finish = (login) => login.then(resolve, (error) => patch(result, notice('error', error.message)));
+    function attempt(login) {
+      fill(result);
+      return finish(login);
+    }
     async function followSetting() {
       if (!result.isConnected) return;
       try {
-        if (!(await isAuthEnabled())) await attempt(continueWithoutLogin());
+        if (!(await isAuthEnabled())) await finish(continueWithoutLogin());
       } catch (error) {
         // The banner or the next attempt reports a member that is down.
         if (!(error instanceof ApiError)) throw error;
