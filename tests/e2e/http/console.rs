@@ -19,7 +19,7 @@ pub fn run_in_browser(name: &str, urls: &str, mut obey: impl FnMut(&str)) {
     let mut node = command("node");
     node.arg(format!("{}/tests/e2e/http/console/{name}.js", env!("CARGO_MANIFEST_DIR"))).env("MEMBERS", urls);
     // A story may start further members.
-    let spare_ports = [(); 4].map(|()| free_port().to_string()).join(",");
+    let spare_ports = [(); 6].map(|()| free_port().to_string()).join(",");
     node.env("BINARY", env!("CARGO_BIN_EXE_raftkv")).env("SPARE_PORTS", spare_ports);
     let mut story = KillOnDrop(node.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
     for order in BufReader::new(story.0.stdout.take().unwrap()).lines() {
@@ -73,6 +73,11 @@ fn folders_leases_and_edits_are_visible() {
 #[test]
 fn edits_do_what_the_page_says() {
     run_story("edits", || Cluster::start(1));
+}
+
+#[test]
+fn values_are_compared_and_saved_as_they_are() {
+    run_story("exact", || Cluster::start(1));
 }
 
 #[test]
@@ -158,6 +163,40 @@ fn users_see_what_their_roles_permit() {
             client.env("RAFTKV_ENDPOINTS", node.endpoint()).env("RAFTKV_SECRET_FILE", node.secret.as_ref().unwrap());
             stdout_of(client.env("RAFTKV_NEW_PASSWORD", "password"));
         }
+        cluster
+    });
+}
+
+/// Turns authentication on in a cluster without a secret.
+fn require_login(cluster: &Cluster) {
+    let shell = Shell::new(cluster).with("RAFTKV_NEW_PASSWORD", "password");
+    for line in ["user add root", "user grant root root", "auth enable"] {
+        shell.must_run(line);
+    }
+}
+
+#[test]
+fn edit_survives_an_expired_token() {
+    run_story("expiry", || {
+        // Only etcd's flags can make a token last less than an hour.
+        let mut cluster = Cluster::new(1);
+        let node = &mut cluster.nodes[0];
+        let mut server = raftkv(&["etcd", "--auth-token-ttl=5", "--data-dir"]);
+        server.arg(&node.dir);
+        server.args(["--listen-client-urls", &node.endpoint(), "--advertise-client-urls", &node.endpoint()]);
+        server.args(["--listen-peer-urls", &node.url(), "--initial-advertise-peer-urls", &node.url()]);
+        node.start_command(server);
+        node.wait_ready();
+        require_login(&cluster);
+        cluster
+    });
+}
+
+#[test]
+fn login_form_follows_the_cluster() {
+    run_story("logged_out", || {
+        let cluster = Cluster::start(3);
+        require_login(&cluster);
         cluster
     });
 }
