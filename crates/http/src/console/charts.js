@@ -122,8 +122,8 @@ function chart(title, fields, format, value, note) {
       `g.${field}`,
       {},
       h('path.area', { d: runs.map((run) => `M${x(run[0])},${HEIGHT} ${points(run)} V${HEIGHT}`).join(' ') }),
-      // `h0` draws a single sample as a dot.
-      h('path.stroke', { d: runs.map((run) => `M${points(run)} h0`).join(' ') }),
+      // A single sample becomes a short dash.
+      h('path.stroke', { d: runs.map((run) => `M${points(run)}${run.length === 1 ? ' h-4' : ''}`).join(' ') }),
     );
   });
   return h(
