@@ -6,6 +6,7 @@ use hyper::Method;
 use raftkv_front_end::http::error::ApiError;
 use raftkv_front_end::metrics::Operation;
 
+use super::body_rule::BodyRule;
 use super::headers::{IDEMPOTENCY_KEY, IF_MATCH, PRECONDITIONS};
 use super::ops::{self, PublicEndpoint};
 use super::pattern::Pattern;
@@ -49,14 +50,12 @@ pub(super) struct Input {
     pub ignores_query: bool,
     /// Whether an error about a parameter points to `/v1/kv/`, which takes more of them.
     pub suggests_v1: bool,
-    /// Whether a parameter in the body is an error. Without this, `wait` or `dry_run` in the body
-    /// would have no effect.
-    pub rejects_body: bool,
+    pub body: BodyRule,
 }
 
 impl Input {
     const NONE: Input =
-        Input { parameters: &[], conditions: &[], ignores_query: false, suggests_v1: false, rejects_body: false };
+        Input { parameters: &[], conditions: &[], ignores_query: false, suggests_v1: false, body: BodyRule::Unused };
 }
 
 #[derive(Clone, Copy)]
@@ -113,9 +112,10 @@ macro_rules! endpoints {
 /// The short paths, which are those of raftexample.
 static SHORT: &[Endpoint] = endpoints! { Short:
     [PUT GET HEAD POST DELETE] "/" => Other User reject(raftexample::usage),
-    [PUT] "/{*key}" => Put User inline(KeyHandler::ShortPut) { conditions: PRECONDITIONS, suggests_v1: true },
+    [PUT] "/{*key}" => Put User inline(KeyHandler::ShortPut)
+        { conditions: PRECONDITIONS, suggests_v1: true, body: BodyRule::Handled },
     [GET HEAD] "/{*key}" => Get User inline(KeyHandler::ShortGet) { parameters: &["consistency"], suggests_v1: true },
-    [POST DELETE] "/{*id}" => Members User call(raftexample::change_member),
+    [POST DELETE] "/{*id}" => Members User call(raftexample::change_member) { body: BodyRule::Handled },
     [PUT GET HEAD POST DELETE] "{*target}" => Other User reject(raftexample::no_path),
     [ANY] "{*target}" => Other Anyone reject(unsupported_for_key),
 };
@@ -138,10 +138,11 @@ static V1: &[Endpoint] = endpoints! { V1:
     [ANY] "/v1/kv/" => Other User reject(keys::empty),
     [GET HEAD] "/v1/kv/{*key}" => Get User inline(KeyHandler::Get) { parameters: &["consistency", "revision", "at"] },
     [PUT] "/v1/kv/{*key}" => Put User inline(KeyHandler::Put)
-        { parameters: &["ttl", "lease"], conditions: PRECONDITIONS },
-    [POST] "/v1/kv/{*key}" => Put User inline(KeyHandler::Add) { parameters: &["add"], conditions: PRECONDITIONS },
+        { parameters: &["ttl", "lease"], conditions: PRECONDITIONS, body: BodyRule::Handled },
+    [POST] "/v1/kv/{*key}" => Put User inline(KeyHandler::Add)
+        { parameters: &["add"], conditions: PRECONDITIONS, body: BodyRule::Handled },
     [DELETE] "/v1/kv/{*key}" => Delete User inline(KeyHandler::Delete) { conditions: PRECONDITIONS },
-    [POST] "/v1/txn" => Txn User call(txn::post) { conditions: &[IDEMPOTENCY_KEY] },
+    [POST] "/v1/txn" => Txn User call(txn::post) { conditions: &[IDEMPOTENCY_KEY], body: BodyRule::Handled },
     [GET HEAD] "/v1/kv" => List User call(list::get) {
         parameters: &[
             "key", "prefix", "start", "end", "limit", "cursor", "keys_only", "count_only", "reverse", "consistency",
@@ -153,19 +154,21 @@ static V1: &[Endpoint] = endpoints! { V1:
     [GET] "/v1/watch" => Watch User call(watch::get)
         { parameters: &["key", "prefix", "start", "end", "revision", "prev", "initial", "wait", "last_event_id"] },
 
-    [GET HEAD] "/v1/leases" => Lease User call(leases::list) { rejects_body: true },
+    [GET HEAD] "/v1/leases" => Lease User call(leases::list) { body: BodyRule::NoParameters },
     [POST] "/v1/leases" => Lease User call(leases::grant)
-        { parameters: &["ttl", "id"], conditions: &[IDEMPOTENCY_KEY], rejects_body: true },
-    [GET HEAD] "/v1/leases/{*id}" => Lease User call(leases::get) { parameters: &["ttl_only"], rejects_body: true },
-    [POST] "/v1/leases/{*id}" => Lease User call(leases::renew) { conditions: &[IDEMPOTENCY_KEY], rejects_body: true },
+        { parameters: &["ttl", "id"], conditions: &[IDEMPOTENCY_KEY], body: BodyRule::NoParameters },
+    [GET HEAD] "/v1/leases/{*id}" => Lease User call(leases::get)
+        { parameters: &["ttl_only"], body: BodyRule::NoParameters },
+    [POST] "/v1/leases/{*id}" => Lease User call(leases::renew)
+        { conditions: &[IDEMPOTENCY_KEY], body: BodyRule::NoParameters },
     [DELETE] "/v1/leases/{*id}" => Lease User call(leases::revoke)
-        { conditions: &[IDEMPOTENCY_KEY], rejects_body: true },
+        { conditions: &[IDEMPOTENCY_KEY], body: BodyRule::NoParameters },
     [GET] "/v1/locks" => Lease User call(lock_list::get),
-    [GET] "/v1/locks/{*name}" => Lock User call(locks::holder) { rejects_body: true },
+    [GET] "/v1/locks/{*name}" => Lock User call(locks::holder) { body: BodyRule::NoParameters },
     [POST] "/v1/locks/{*name}" => Lock User call(locks::acquire)
-        { parameters: &["wait", "value", "lease"], conditions: &[IDEMPOTENCY_KEY], rejects_body: true },
+        { parameters: &["wait", "value", "lease"], conditions: &[IDEMPOTENCY_KEY], body: BodyRule::NoParameters },
     [DELETE] "/v1/locks/{*name}" => Lock User call(locks::release)
-        { parameters: &["lease"], conditions: &[IDEMPOTENCY_KEY], rejects_body: true },
+        { parameters: &["lease"], conditions: &[IDEMPOTENCY_KEY], body: BodyRule::NoParameters },
 
     [GET] "/v1/browse" => List User call(browse::get)
         { parameters: &["prefix", "limit", "cursor", "search", "delimiters", "only", "preview", "consistency"] },
@@ -177,7 +180,7 @@ static V1: &[Endpoint] = endpoints! { V1:
             "exclude_leased",
         ],
         conditions: &[IDEMPOTENCY_KEY],
-        rejects_body: true,
+        body: BodyRule::NoParameters,
     },
     [POST] "/v1/compact" => Compact User call(history::compact)
         { parameters: &["revision"], conditions: &[IDEMPOTENCY_KEY] },
@@ -185,9 +188,10 @@ static V1: &[Endpoint] = endpoints! { V1:
 
     [GET HEAD] "/v1/members" => Members User call(members::list) { parameters: &["consistency"] },
     [POST] "/v1/members" => Members User call(members::add)
-        { parameters: &["learner"], conditions: &[IDEMPOTENCY_KEY] },
+        { parameters: &["learner"], conditions: &[IDEMPOTENCY_KEY], body: BodyRule::Handled },
     [GET HEAD] "/v1/members/{id}" => Members User call(members::get) { parameters: &["consistency"] },
-    [PUT] "/v1/members/{id}" => Members User call(members::put) { conditions: &[IF_MATCH, IDEMPOTENCY_KEY] },
+    [PUT] "/v1/members/{id}" => Members User call(members::put)
+        { conditions: &[IF_MATCH, IDEMPOTENCY_KEY], body: BodyRule::Handled },
     [DELETE] "/v1/members/{id}" => Members User call(members::remove) { conditions: &[IDEMPOTENCY_KEY] },
     [POST] "/v1/members/{id}/promote" => Members User call(members::promote) { conditions: &[IDEMPOTENCY_KEY] },
     [POST] "/v1/members/{id}/lead" => Members User call(members::lead) { conditions: &[IDEMPOTENCY_KEY] },
@@ -199,23 +203,23 @@ static V1: &[Endpoint] = endpoints! { V1:
     [POST] "/v1/verify" => Status User call(members::verify),
 
     [GET HEAD] "/v1/auth" => Auth Anyone call(auth::get) { parameters: &["consistency"] },
-    [PUT] "/v1/auth" => Auth User call(auth::put),
-    [POST] "/v1/auth/tokens" => Auth Anyone call(auth::log_in),
+    [PUT] "/v1/auth" => Auth User call(auth::put) { body: BodyRule::Handled },
+    [POST] "/v1/auth/tokens" => Auth Anyone call(auth::log_in) { body: BodyRule::Handled },
     [DELETE] "/v1/auth/tokens" => Auth User call(auth::log_out),
     [ANY] "/v1/auth/tokens" => Other Anyone reject(unsupported_in_v1),
     [GET] "/v1/auth/whoami" => Status User call(whoami::get),
     [GET HEAD] "/v1/users" => Auth User call(users::list),
-    [POST] "/v1/users" => Auth User call(users::add),
+    [POST] "/v1/users" => Auth User call(users::add) { body: BodyRule::Handled },
     [GET HEAD] "/v1/users/{name}" => Auth User call(users::get),
     [DELETE] "/v1/users/{name}" => Auth User call(users::delete),
-    [PUT] "/v1/users/{name}/password" => Auth User call(users::set_password),
+    [PUT] "/v1/users/{name}/password" => Auth User call(users::set_password) { body: BodyRule::Handled },
     [PUT] "/v1/users/{name}/roles/{role}" => Auth User call(users::grant_role),
     [DELETE] "/v1/users/{name}/roles/{role}" => Auth User call(users::revoke_role),
     [GET HEAD] "/v1/roles" => Auth User call(roles::list),
-    [POST] "/v1/roles" => Auth User call(roles::add),
+    [POST] "/v1/roles" => Auth User call(roles::add) { body: BodyRule::Handled },
     [GET HEAD] "/v1/roles/{name}" => Auth User call(roles::get),
     [DELETE] "/v1/roles/{name}" => Auth User call(roles::delete),
-    [POST] "/v1/roles/{name}/permissions" => Auth User call(roles::grant),
+    [POST] "/v1/roles/{name}/permissions" => Auth User call(roles::grant) { body: BodyRule::Handled },
     [DELETE] "/v1/roles/{name}/permissions" => Auth User call(roles::revoke)
         { parameters: &["key", "prefix", "start", "end"] },
 

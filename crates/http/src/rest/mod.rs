@@ -7,8 +7,10 @@
 //! ops.rs          /metrics, /readyz, …     target.rs      the key in a path
 //!                                          parameters.rs  the query string
 //!                                          headers.rs     preconditions and idempotency keys
+//!                                          body_rule.rs   a body that would be ignored
 //! ```
 
+mod body_rule;
 mod endpoints;
 mod events;
 mod fields;
@@ -122,9 +124,7 @@ async fn wait_for_leader(client: &ConnectedClient, header: &HeaderValue) -> Resu
 async fn serve(endpoint: &Endpoint, request: &mut ApiRequest<'_>) -> HandlerResult {
     if endpoint.is_served() {
         check_input(&endpoint.input, request)?;
-    }
-    if endpoint.input.rejects_body {
-        request.reject_body().await?;
+        endpoint.input.body.check(request).await?;
     }
     let result = match endpoint.handler {
         Handler::Inline(KeyHandler::ShortGet) => raftexample::get(request).await,

@@ -4,10 +4,8 @@
 use std::borrow::Cow;
 
 use percent_encoding::percent_decode;
-use raftkv_base::text::decode_body;
 use raftkv_front_end::http::error::{ApiError, quoted};
 use raftkv_store::{Consistency, KeyRange};
-use serde_json::Value;
 
 type Decoded<'a> = Cow<'a, [u8]>;
 
@@ -136,24 +134,8 @@ pub fn range(fields: [Option<Vec<u8>>; 4]) -> Result<Option<KeyRange<'static>>, 
     }
 }
 
-/// Returns the names and values in a body: the fields of a JSON object, or else those of a form.
-pub fn in_body(body: &[u8]) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let mut parameters = Vec::new();
-    if let Ok(Value::Object(fields)) = serde_json::from_slice(&decode_body(body)) {
-        for (name, value) in fields {
-            let value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-            parameters.push((name.into_bytes(), value.into_bytes()));
-        }
-    } else {
-        let form = String::from_utf8_lossy(body);
-        for (name, value) in form.trim().split('&').filter_map(|pair| pair.split_once('=')) {
-            parameters.push((decode(name).into_owned(), decode(value).into_owned()));
-        }
-    }
-    parameters
-}
-
-fn decode(text: &str) -> Decoded<'_> {
+/// Decodes a name or a value of a query or a form.
+pub fn decode(text: &str) -> Decoded<'_> {
     if !text.bytes().any(|byte| matches!(byte, b'+' | b'%')) {
         return text.as_bytes().into();
     }

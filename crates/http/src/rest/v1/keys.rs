@@ -8,6 +8,7 @@ use raftkv_json_types::DeleteResult;
 use raftkv_store::{Block, Consistency, Header, KeyRange, LeaseOption, Op, OpResult, Revisioned, Session};
 
 use super::{ApiRequest, HandlerResult, ResponseContent, Success};
+use crate::rest::body_rule::BodyRule;
 use crate::rest::headers::Preconditions;
 
 pub async fn get(request: &mut ApiRequest<'_>) -> HandlerResult {
@@ -79,6 +80,8 @@ pub async fn add(request: &mut ApiRequest<'_>) -> HandlerResult {
     let by = by.ok_or_else(|| {
         ApiError::bad_request("to write a key, use PUT (curl -XPUT); POST adds to a number, and needs ?add=1")
     })?;
+    // This comes second, because a body without `add` is most likely meant as a value.
+    BodyRule::Unused.check(request).await?;
     let Revisioned { header, value } =
         transact(request.kv, key, preconditions, Op::Add { key: key.into(), by }).await?;
     let OpResult::Added { number } = value else { unreachable!("the operation adds") };
