@@ -251,7 +251,8 @@ async fn txn_runs_one_branch() {
     assert_eq!((&response["succeeded"], &response["results"][0]["add"]["value"]), (&json!(false), &json!(0)));
     assert_eq!(response["results"][1]["get"]["kvs"][0]["value"], "0");
     for (wrong, why) in [
-        ("{", "invalid transaction"),
+        ("{", "invalid transaction: it is not valid JSON"),
+        (r#"{"then": [{"get": {"key": "a"}, "delete": {"key": "b"}}]}"#, "exactly one field"),
         (r#"{"fi": []}"#, "unknown field"),
         (r#"{"if": [{"key": "a"}]}"#, "exactly one of"),
         (r#"{"then": [{"put": {"value": "a"}}]}"#, "key is missing"),
@@ -618,6 +619,31 @@ async fn lock_and_lease_reject_parameters_in_a_body() {
         for body in [r#"{"lease":77}"#, r#"{"lease":"77"}"#, "lease=77"] {
             assert_eq!(client.json("POST", target, body).await["lease"], 77);
         }
+    }
+}
+
+#[tokio::test]
+async fn write_rejects_a_body_that_it_would_ignore() {
+    let server = Server::start().await;
+    server.client().await.v1("PUT", "kv/n", "", "1").await;
+    for (method, target) in [
+        ("DELETE", "kv?start=a"),
+        ("DELETE", "kv/n"),
+        ("POST", "kv/n?add=1"),
+        ("POST", "compact?revision=2"),
+        ("DELETE", "members/2"),
+        ("DELETE", "roles/app/permissions?start=a"),
+    ] {
+        for body in ["end=b", "dry_run", r#"{"dry_run":true}"#, r#"["a"]"#, "5"] {
+            let problem = server.client().await.json(method, target, body).await;
+            assert!(problem["status"] == 400 && problem["detail"].to_string().contains("takes no body"), "{problem}");
+        }
+    }
+    assert_eq!(server.client().await.json("GET", "kv/n", "end=b").await, 1);
+    for body in ["", "{}", "{ }\n", "null", "prefix=n"] {
+        let mut client = server.client().await;
+        client.v1("PUT", "kv/n", "", "1").await;
+        assert_eq!(client.json("DELETE", "kv?prefix=n", body).await["deleted"], 1, "{body}");
     }
 }
 

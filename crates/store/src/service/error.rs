@@ -9,7 +9,7 @@ use raftkv_json_types::StatedOutcome;
 use raftkv_log::{Failure, Rejection};
 use raftkv_memory_budget::OverBudget;
 
-use crate::command::{DEPTH_MAX, NAME_BYTES_MAX, OPS_MAX, RANGE_COMPARES_MAX};
+use crate::command::{COMPARES_MAX, DEPTH_MAX, NAME_BYTES_MAX, OPS_MAX, RANGE_COMPARES_MAX};
 use crate::moment::Time;
 use crate::state::{ApplyError, AuthError, OldestMoment};
 use crate::state_machine::Loading;
@@ -65,8 +65,8 @@ impl Error {
                 format!("the value is larger than {max} bytes, the limit set by --max-value-bytes")
             }
             Error::TxnTooLarge => format!(
-                "the transaction is larger than 4 MiB, or has more than {OPS_MAX} conditions or operations, \
-                 {RANGE_COMPARES_MAX} conditions on ranges, or {DEPTH_MAX} levels of nesting; split it"
+                "the transaction is larger than 4 MiB, or has more than {OPS_MAX} operations, {COMPARES_MAX} \
+                 conditions, {RANGE_COMPARES_MAX} conditions on ranges, or {DEPTH_MAX} levels of nesting; split it"
             ),
             Error::StoreFull => {
                 "the store is full; `raftkv status` shows what fills it, and how to raise the quota".into()

@@ -29,10 +29,9 @@ pub async fn post(request: &mut ApiRequest<'_>) -> HandlerResult {
         || ApiError::too_large("a transaction is limited to 8 MiB of JSON; base64 is more compact than escapes");
     let mut text = body::read(request.client, request.body, TEXT_BYTES_MAX, too_large).await?;
     json::reserve_json(&mut text.charge, &text.bytes).await?;
-    let txn: Txn = offload(text.bytes.len() > raftkv_memory_budget::SMALL_BYTES_MAX, || {
-        serde_json::from_slice(&decode_body(&text.bytes))
-    })
-    .map_err(|error| ApiError::bad_request(format!("invalid transaction: {error}")).not_applied())?;
+    let txn =
+        offload(text.bytes.len() > raftkv_memory_budget::SMALL_BYTES_MAX, || Txn::from_json(&decode_body(&text.bytes)))
+            .map_err(|why| ApiError::bad_request(why).not_applied())?;
 
     let mut blocks = Vec::new();
     add_block(&mut blocks, txn)?;

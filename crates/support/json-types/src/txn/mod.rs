@@ -6,6 +6,7 @@
 mod builder;
 mod result;
 
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 pub use self::result::{OpResult, PrevValue, TxnResult};
@@ -24,6 +25,26 @@ pub struct Txn {
     /// The operations that run otherwise.
     #[serde(rename = "else", default, skip_serializing_if = "is_default")]
     pub or_else: Vec<Op>,
+}
+
+impl Txn {
+    /// Parses a transaction, or returns a message that says what is wrong with it.
+    pub fn from_json(json: &[u8]) -> Result<Self, String> {
+        serde_json::from_slice(json).map_err(|error| {
+            if let Err(syntax) = serde_json::from_slice::<IgnoredAny>(json) {
+                return format!("invalid transaction: it is not valid JSON: {syntax}");
+            }
+            // serde_json reports an enum with a wrong number of fields as a syntax error.
+            if error.is_syntax() && serde_json::from_slice::<serde_json::Value>(json).is_ok() {
+                let (line, column) = (error.line(), error.column());
+                return format!(
+                    "invalid transaction: unexpected value at line {line} column {column}; each operation must be an \
+                     object with exactly one field, such as \"put\""
+                );
+            }
+            format!("invalid transaction: {error}")
+        })
+    }
 }
 
 /// A condition on one of `value`, `exists`, `create_revision`, `mod_revision`, `version` and
