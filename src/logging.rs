@@ -15,6 +15,7 @@ use std::{fmt, thread};
 
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
+use raftkv_base::message::escape;
 use raftkv_config::LogFormat;
 use tracing::{Event, Level, Subscriber, warn};
 use tracing_appender::non_blocking::{NonBlocking, NonBlockingBuilder, WorkerGuard};
@@ -105,9 +106,14 @@ where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
 {
-    fn format_event(&self, context: &FmtContext<'_, S, N>, writer: Writer<'_>, event: &Event<'_>) -> fmt::Result {
+    fn format_event(&self, context: &FmtContext<'_, S, N>, mut writer: Writer<'_>, event: &Event<'_>) -> fmt::Result {
         let shows_target = self.shows_modules || event.metadata().target() == AUDIT_TARGET;
-        Format::default().with_target(shows_target).format_event(context, writer, event)
+        let format = Format::default().with_target(shows_target).with_ansi(writer.has_ansi_escapes());
+        let mut line = String::new();
+        format.format_event(context, Writer::new(&mut line), event)?;
+        // A line break in a name must not start a line that looks like another event.
+        let colors: &[char] = if writer.has_ansi_escapes() { &['\x1b'] } else { &[] };
+        writeln!(writer, "{}", escape(line.trim_end_matches('\n').as_bytes(), colors))
     }
 }
 

@@ -121,3 +121,41 @@ fn stopped_watch_ends_only_its_running_command() {
         path("service.log").exists().then_some(())
     });
 }
+
+#[test]
+fn password_file_may_end_with_a_carriage_return() {
+    let cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster);
+    shell.write("password", "orange-kite-7\r");
+    for line in ["user add root --new-password-file password", "user grant root root", "auth enable"] {
+        shell.must_run(line);
+    }
+    shell.with("RAFTKV_PASSWORD", "orange-kite-7").must_run("put k v --user root");
+}
+
+#[test]
+fn line_break_in_a_name_starts_no_log_line() {
+    let mut cluster = Cluster::new(1);
+    let shell = Shell::new(&cluster);
+    let name = "a\nforged";
+    shell.write(name, "no backup");
+    let error = shell.must_fail(&format!("restore {name} --data-dir new"), 1, &["forged"]);
+    assert!(!error.contains("\nforged"), "{error}");
+
+    let target = shell.dir.join("b\nforged");
+    fs::create_dir(&target).unwrap();
+    let node = &mut cluster.nodes[0];
+    node.set_flags(&["--backup-to", target.to_str().unwrap()]);
+    node.start();
+    let log = wait_for("a line about the target", || Some(node.log()).filter(|log| log.contains("forged")));
+    assert!(!log.contains("\nforged"), "{log}");
+}
+
+#[test]
+fn suggested_path_is_not_taken_for_a_flag() {
+    let cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster);
+    shell.write("-txn", "{}");
+    shell.must_fail("txn -- -txn", 2, &["--file ./-txn"]);
+    shell.must_run("txn --file ./-txn");
+}

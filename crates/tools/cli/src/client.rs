@@ -12,7 +12,7 @@ use raftkv_client::{Client, Error, MemberId, Update, Watch};
 use raftkv_config::kind::Declare;
 use raftkv_config::values::duration;
 
-use crate::error::{CLIENT_EXIT_CODES, CommandError, Result, ignore_closed_pipe, warn};
+use crate::error::{CLIENT_EXIT_CODES, CommandError, Result, ignore_closed_pipe, warn, warn_in_lines};
 use crate::printer::{OutputFormat, Printer};
 use crate::security::Security;
 
@@ -171,7 +171,7 @@ fn report_retries(client: Client) -> Client {
     let observed = client.clone();
     client.on_retry(move |error| {
         let tip = endpoints_tip(&observed).unwrap_or_default();
-        warn(format_args!("{error}; retrying{tip}"));
+        warn_in_lines(format_args!("{error}; retrying{tip}"));
     })
 }
 

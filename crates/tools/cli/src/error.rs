@@ -2,8 +2,9 @@
 
 use std::fmt::Display;
 use std::io::{self, Write};
+use std::path::Path;
 
-use raftkv_base::message::printable;
+use raftkv_base::message::{printable, quote};
 use raftkv_client::{Error, HandshakeFailure};
 
 pub const FAILED: u8 = 1;
@@ -167,9 +168,28 @@ pub fn succeed(result: impl Display) -> Result<()> {
     printed(writeln!(io::stdout(), "{result}"))
 }
 
-/// Prints a message to stderr, after the program name.
+/// Returns a path as one word of a suggested command, which no program takes for a flag.
+pub fn quote_path(path: impl AsRef<Path>) -> String {
+    let path = path.as_ref();
+    let has_dash = path.as_os_str().as_encoded_bytes().starts_with(b"-");
+    if has_dash { quote(Path::new(".").join(path)) } else { quote(path) }
+}
+
+/// Prints a message to stderr, after the program name. It takes one line, even if it quotes a name
+/// with a line break.
 pub fn warn(message: impl Display) {
-    print_to_stderr(format_args!("raftkv: {message}"));
+    warn_in_lines(message.to_string().replace('\n', "\\n"));
+}
+
+/// Like [`warn`], for a message with line breaks of its own. The later lines are indented, so that
+/// a quoted name cannot look like another message.
+pub fn warn_in_lines(message: impl Display) {
+    let mut text = String::new();
+    for line in format!("raftkv: {message}").split_inclusive('\n') {
+        let needs_indent = !text.is_empty() && !line.starts_with([' ', '\n']);
+        text.extend([if needs_indent { "  " } else { "" }, line]);
+    }
+    print_to_stderr(text);
 }
 
 /// Prints a line to stderr, without control characters and private keys.

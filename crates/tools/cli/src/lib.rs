@@ -93,7 +93,7 @@ fn exit_code(outcome: Result<(), CommandError>) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(CommandError::Reported(code)) => ExitCode::from(code),
         Err(failure) => {
-            error::warn(&failure);
+            error::warn_in_lines(&failure);
             ExitCode::from(failure.exit_code())
         }
     }

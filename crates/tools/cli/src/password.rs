@@ -44,7 +44,8 @@ impl PasswordSource<'_> {
         let invalid =
             |why: String| CommandError::Usage(format!("--{} {}: {why}", self.flag, typed_path::shown(file).display()));
         let text = text::read_to_string(file).map_err(|error| invalid(error.to_string()))?;
-        match text.lines().next() {
+        // `$(cat FILE)` removes only the line feed of a Windows line ending.
+        match text.lines().next().map(|line| line.trim_end_matches('\r')) {
             None | Some("") => Err(invalid("the first line is empty; put the password there".to_owned())),
             Some(line) => Ok(Some(line.to_owned())),
         }

@@ -10,7 +10,7 @@ use raftkv_base::counted;
 
 use crate::client::block_on;
 use crate::confirm::Confirmation;
-use crate::error::{CommandError, Result, succeed, warn};
+use crate::error::{CommandError, Result, succeed, warn, warn_in_lines};
 
 const EXAMPLES: &str = "\
 A timeline is the series of backups from one cluster. This command asks for confirmation, and then deletes all its
@@ -47,7 +47,7 @@ impl DeleteBackups {
     async fn delete(&self, location: &Location) -> Result<()> {
         let target = Target::open(location, Retries::Long(warn)).await?;
         let timeline = timelines::choose(&target, Some(self.timeline)).await?;
-        warn(format_args!(
+        warn_in_lines(format_args!(
             "this deletes all scheduled and manual backups of:{}\n",
             timelines::describe(slice::from_ref(&timeline))
         ));

@@ -5,7 +5,6 @@ use std::path::{self, Path, PathBuf};
 
 use clap::Args;
 use raftkv_backup::{PartialFile, Recipients, etcd_snapshot, restore};
-use raftkv_base::message::quote;
 use raftkv_client::Client;
 use raftkv_data_dir::member_directory::find_store;
 use raftkv_store::backup::{PasswordHash, State};
@@ -13,7 +12,7 @@ use raftkv_store::backup::{PasswordHash, State};
 use super::backup::download;
 use super::private_output::make_stdout_private;
 use super::{CommandError, Printer, Result};
-use crate::error::warn;
+use crate::error::{quote_path, warn, warn_in_lines};
 use crate::password::PasswordSource;
 use crate::source::{MomentArg, SourceArgs};
 
@@ -79,7 +78,7 @@ impl EtcdExport {
         for warning in warnings.map_err(|error| CommandError::File(format!("cannot write the snapshot: {error}")))? {
             warn(format_args!("warning: {warning}"));
         }
-        warn(format_args!(
+        warn_in_lines(format_args!(
             "{} exported, {}. Run this for each etcd member, and add its --name, --initial-cluster and \
              --initial-advertise-peer-urls:\n  {command}",
             restore::summarize(&state),
@@ -106,7 +105,7 @@ impl EtcdExport {
 
     /// Returns the `etcdutl` command that restores the snapshot.
     fn restore_command(&self, state: &State) -> Result<String> {
-        let file = quote(self.file.as_deref().unwrap_or(Path::new("FILE")));
+        let file = quote_path(self.file.as_deref().unwrap_or(Path::new("FILE")));
         let command = format!("etcdutl snapshot restore {file} --data-dir DIR");
         if self.keep_revision {
             return Ok(command);

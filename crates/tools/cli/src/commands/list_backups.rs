@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::{CommandError, Printer, Result};
 use crate::client::{Local, block_on};
-use crate::error::warn;
+use crate::error::{warn, warn_in_lines};
 
 const EXAMPLES: &str = "\
 Each line shows a full backup: its timeline (the ID for --timeline), the time span that it can restore, its size and its
@@ -49,7 +49,7 @@ async fn list(location: &Location, out: &mut Printer) -> Result<()> {
     }
     if catalogs.len() > 1 {
         out.flush()?;
-        warn(format_args!(
+        warn_in_lines(format_args!(
             "these backups are from several timelines (different, restored or cloned clusters):{}",
             timelines::describe(&catalogs)
         ));

@@ -3,14 +3,13 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use raftkv_base::message::quote;
 use raftkv_base::text::{decode, decode_body, read_limited};
 use raftkv_client::{Client, Error};
 use serde_json::json;
 
 use super::{ClientCommand, CommandError, Printer, Result};
 use crate::client::read_input;
-use crate::error::ignore_closed_pipe;
+use crate::error::{ignore_closed_pipe, quote_path};
 
 /// The server's limit for the JSON of a transaction.
 const JSON_BYTES_MAX: u64 = 8 << 20;
@@ -43,7 +42,7 @@ impl Txn {
             (None, Some(path)) => Path::new(path),
             (None, None) if self.txn == "-" => Path::new("-"),
             (None, None) if Path::new(&self.txn).exists() => {
-                let file = quote(&self.txn);
+                let file = quote_path(&self.txn);
                 return Err(CommandError::Usage(format!(
                     "{file} is a file; to read it, write @{file} or --file {file}"
                 )));
@@ -57,10 +56,7 @@ impl Txn {
 impl ClientCommand for Txn {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         // Parsing into a `Value` first would silently drop the first of two equal fields.
-        let txn = serde_json::from_slice(&self.json()?).map_err(|error| {
-            let problem = if error.is_data() { "invalid" } else { "not valid JSON" };
-            CommandError::Usage(format!("the transaction is {problem}: {error}"))
-        })?;
+        let txn = raftkv_client::Txn::from_json(&self.json()?).map_err(CommandError::Usage)?;
         let result = client.txn(&txn).await?;
         ignore_closed_pipe(out.json(&json!(result)))?;
         if !result.succeeded {

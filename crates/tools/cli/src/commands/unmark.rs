@@ -8,7 +8,7 @@ use raftkv_data_dir::member_directory::find_store;
 use raftkv_log::{Remedy, offline};
 
 use crate::confirm::Confirmation;
-use crate::error::{CommandError, Result, succeed, warn};
+use crate::error::{CommandError, Result, succeed, warn_in_lines};
 
 const EXAMPLES: &str = "\
 A member marks its data directory when it learns that the directory is unsafe, and never starts with it again. Clear
@@ -51,7 +51,7 @@ impl Unmark {
             None if self.data_dir.is_dir() => return succeed(format_args!("{data_dir} is not marked as unsafe")),
             None => return Err(CommandError::Failed(format!("{data_dir} does not exist"))),
         };
-        warn(format_args!("{marked}\nStarting with an outdated directory can lose acknowledged writes."));
+        warn_in_lines(format_args!("{marked}\nStarting with an outdated directory can lose acknowledged writes."));
         self.confirmation.ask("clearing the unsafe mark")?;
         offline::clear_marks(&store).map_err(CommandError::failed)?;
         succeed(format_args!("cleared the unsafe mark from {data_dir}"))
