@@ -66,7 +66,7 @@ pub use self::listing::scan::TargetScan;
 pub use self::reading::catalog::Catalog;
 pub use self::reading::local::{LocalBackup, LocalChain};
 pub use self::reading::{fetch, first_start, inspect, restore, timelines};
-pub use self::storage::bucket::Bucket;
+pub use self::storage::bucket::{Bucket, IfExists};
 pub use self::storage::location::{Location, S3Url};
 pub use self::storage::partial_file::PartialFile;
 pub use self::storage::presence::{MOUNT_FILE, MountPoint};
@@ -86,11 +86,6 @@ const PARTIAL: &str = ".partial";
 const ETCDCTL_TRAILER: Trailer = Trailer::Optional(snapshot_trailer::size_bytes);
 
 const READ_BYTES: u64 = 256 << 10;
-
-/// Explains why no archive files are read from a *flat* target, which has its scheduled backups at
-/// the top level instead of in hourly subdirectories.
-const FLAT_TARGET: &str = "the backup files are not in their hourly subdirectories. If this is a copy, copy the whole \
-                           backup directory, with its subdirectories";
 
 /// The content of a backup, as a stream of chunks. An error ends the stream.
 pub trait BackupParts: Stream<Item = io::Result<Bytes>> + Unpin {}

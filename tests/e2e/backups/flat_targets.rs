@@ -1,11 +1,12 @@
 //! Tests targets whose scheduled backups are outside the subdirectories of their hours.
 
 use std::fs;
+use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 
 use serde_json::Value;
 
-use super::archive::schedule;
+use super::archive::{put_archived, schedule};
 use super::{files, text, wait_backup, wait_status};
 use crate::disk::data_directory::Directory;
 use crate::harness::{Cluster, wait_for};
@@ -44,14 +45,46 @@ fn retention_leaves_unreadable_old_files_alone() {
     assert_eq!(after, before);
 }
 
+/// As after `cp backups/*/* copy/`, or `ln -s` in its place.
 #[test]
-fn backup_outside_its_hour_gets_a_warning() {
+fn flattened_copy_restores_with_its_archive() {
     let mut cluster = Cluster::start(1);
     let target = schedule(&mut cluster, &[]);
-    let backup = target.join(files(&target).first().unwrap());
-    let copy = cluster.root.path().join("copy");
-    fs::create_dir(&copy).unwrap();
-    fs::copy(&backup, copy.join(backup.file_name().unwrap())).unwrap();
-    let (_, _, notes) = Shell::new(&cluster).run("restore copy --data-dir new");
-    assert!(notes.contains("leaving out all writes"), "{notes}");
+    put_archived(&cluster.nodes[0], "order", "open");
+    put_archived(&cluster.nodes[0], "order", "paid");
+    cluster.nodes[0].stop();
+    let shell = Shell::new(&cluster);
+    for copy in ["copied", "linked", "incomplete"] {
+        fs::create_dir(shell.dir.join(copy)).unwrap();
+    }
+    for file in files(&target).iter().map(|file| target.join(file)) {
+        let name = file.file_name().unwrap();
+        fs::copy(&file, shell.dir.join("copied").join(name)).unwrap();
+        symlink(&file, shell.dir.join("linked").join(name)).unwrap();
+        if file.extension().is_some_and(|extension| extension == "backup") {
+            fs::copy(&file, shell.dir.join("incomplete").join(name)).unwrap();
+        }
+    }
+
+    for copy in ["copied", "linked"] {
+        shell.must_run(&format!("inspect {copy}"));
+        shell.must_run(&format!("restore {copy} --data-dir {copy}-restored"));
+        assert_eq!(shell.must_run(&format!("get order --from {copy}-restored")).trim_end(), "paid");
+        assert!(shell.must_run(&format!("history order --from {copy}")).contains("open"));
+    }
+    shell.must_fail("inspect incomplete", 1, &["no archive files"]);
+    shell.must_fail("restore incomplete --data-dir new", 1, &["no archive files"]);
+    for command in ["export", "history"] {
+        shell.must_fail(&format!("{command} --from incomplete"), 3, &["no archive files"]);
+    }
+}
+
+#[test]
+fn link_to_an_hour_names_the_whole_target() {
+    let mut cluster = Cluster::start(1);
+    schedule(&mut cluster, &[]);
+    let archive = PathBuf::from(put_archived(&cluster.nodes[0], "k", "v"));
+    let shell = Shell::new(&cluster);
+    symlink(archive.parent().unwrap(), shell.dir.join("latest")).unwrap();
+    shell.must_fail("restore latest --data-dir new", 1, &["only a part of the backups"]);
 }

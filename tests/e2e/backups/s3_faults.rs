@@ -20,6 +20,19 @@ struct Bucket {
     /// The parts of the open upload.
     upload: Option<BTreeMap<String, Vec<u8>>>,
     fault: Option<Fault>,
+    conditions: Conditions,
+}
+
+/// How the server treats a request with `If-None-Match: *`.
+#[derive(Default, Clone, Copy)]
+enum Conditions {
+    #[default]
+    Honored,
+    Unsupported,
+    /// Another client has just created the object.
+    LostRace,
+    /// The object is written, but the client gets an error.
+    LostResponse,
 }
 
 struct S3 {
@@ -72,12 +85,35 @@ fn serve(mut client: &TcpStream, bucket: &Mutex<Bucket>) -> io::Result<()> {
     let mut body = vec![0; length.map_or(0, |length| length.parse().unwrap())];
     reader.read_exact(&mut body)?;
 
-    let (status, body) = bucket.lock().unwrap().respond(request, body);
+    let (status, body) = if head.iter().any(|line| line == "if-none-match: *") {
+        bucket.lock().unwrap().respond_if_absent(request, body)
+    } else {
+        bucket.lock().unwrap().respond(request, body)
+    };
     write!(client, "HTTP/1.1 {status} -\r\nconnection: close\r\netag: 1\r\ncontent-length: {}\r\n\r\n", body.len())?;
     if request.starts_with("HEAD") { Ok(()) } else { client.write_all(&body) }
 }
 
 impl Bucket {
+    fn respond_if_absent(&mut self, request: &str, body: Vec<u8>) -> (u16, Vec<u8>) {
+        let key = request.split_once(" /bucket").unwrap().1.split('?').next().unwrap();
+        match self.conditions {
+            Conditions::Honored => {}
+            Conditions::Unsupported => return (501, error("NotImplemented").into()),
+            Conditions::LostRace => drop(self.objects.insert(key.to_owned(), b"other".into())),
+            Conditions::LostResponse => {
+                self.conditions = Conditions::Honored;
+                self.respond(request, body);
+                return (500, error("InternalError").into());
+            }
+        }
+        if self.objects.contains_key(key) {
+            (412, error("PreconditionFailed").into())
+        } else {
+            self.respond(request, body)
+        }
+    }
+
     fn respond(&mut self, request: &str, body: Vec<u8>) -> (u16, Vec<u8>) {
         if let Some((status, body)) = self.fault.as_mut().and_then(|fault| fault(request)) {
             return (status, body.into());
@@ -220,4 +256,26 @@ fn dead_proxy_is_named_and_can_be_bypassed() {
         shell.with("NO_PROXY", "other").must_fail("backup s3://bucket/nightly", 3, &[&format!("proxy {proxy}")]);
     assert!(!error.contains("hunter2"), "{error}");
     shell.must_run("backup s3://bucket/nightly");
+}
+
+#[test]
+fn backup_to_a_new_key_never_replaces_another() {
+    let (cluster, s3) = (Cluster::start(1), S3::start());
+    let shell = s3.shell(&cluster);
+    let set_conditions = |conditions| s3.bucket.lock().unwrap().conditions = conditions;
+    // The second size needs a multipart upload.
+    for megabytes in [0, 6] {
+        for nth in 0..megabytes {
+            cluster.nodes[0].must_put(&format!("k{nth}"), &"x".repeat(1 << 20));
+        }
+        set_conditions(Conditions::LostRace);
+        shell.must_fail(&format!("backup s3://bucket/taken-{megabytes}"), 3, &["another program has created it"]);
+        assert_eq!(s3.objects()[&format!("/taken-{megabytes}")], b"other");
+        assert!(s3.bucket.lock().unwrap().upload.is_none());
+
+        for (conditions, name) in [(Conditions::Unsupported, "plain"), (Conditions::LostResponse, "retried")] {
+            set_conditions(conditions);
+            shell.must_run(&format!("backup s3://bucket/{name}-{megabytes}"));
+        }
+    }
 }

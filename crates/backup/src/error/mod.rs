@@ -29,6 +29,8 @@ pub enum Error {
          storage"
     )]
     Mismatch { url: String, read_bytes: u64, written_bytes: u64 },
+    #[error("{0} exists; another program has created it meanwhile")]
+    Exists(String),
     #[error("cannot write to {url}: not enough disk space; free at least {missing}")]
     NoRoom { url: String, missing: ByteSize },
     #[error(
@@ -73,6 +75,11 @@ pub enum Error {
     OneMoment(PathBuf),
     #[error("{url} is only a part of the backups; pass {target} instead")]
     PartOfTarget { url: String, target: String },
+    #[error(
+        "{0} has scheduled backups, but no archive files with the writes after them; copy the whole backup directory. \
+         To use one backup without its later writes, pass that file instead"
+    )]
+    NoArchive(String),
     #[error("{} is not encrypted, but --identity is set; if you trust the file, add --allow-plaintext", .0.display())]
     Plaintext(PathBuf),
     #[error(

@@ -78,14 +78,25 @@ impl S3Error {
         S3Error::Unreachable { host, proxy, cause }
     }
 
+    /// Whether the server has rejected a write because of its `If-None-Match`.
+    pub(crate) fn is_failed_condition(&self) -> bool {
+        let S3Error::Rejected { status, code } = self else { return false };
+        *status == StatusCode::PRECONDITION_FAILED || code == "PreconditionFailed"
+    }
+
+    /// Whether the server may have rejected a header that it does not support.
+    pub(crate) fn may_be_unsupported(&self) -> bool {
+        matches!(self, S3Error::Rejected { status: StatusCode::BAD_REQUEST | StatusCode::NOT_IMPLEMENTED, .. })
+    }
+
     /// Returns advice to append if the checksum headers may have caused the failure.
     ///
     /// Servers have no common error code for that cause, so every write that is rejected as
     /// malformed or unsupported gets this advice, unless its code has advice of its own.
     pub(super) fn checksum_advice(&self, operation: &str) -> &'static str {
         match self {
-            S3Error::Rejected { status: StatusCode::BAD_REQUEST | StatusCode::NOT_IMPLEMENTED, code }
-                if operation == "write" && advice(code).is_none() =>
+            S3Error::Rejected { code, .. }
+                if operation == "write" && self.may_be_unsupported() && advice(code).is_none() =>
             {
                 ". Set AWS_REQUEST_CHECKSUM_CALCULATION=when_required if the server does not support checksum \
                  headers, or unset it if the bucket has Object Lock"
@@ -156,6 +167,7 @@ fn advice(code: &str) -> Option<&'static str> {
     Some(match code {
         "NoSuchBucket" => "create the bucket, or correct its name",
         "NoSuchKey" => "check the URL",
+        "PreconditionFailed" => "check whether another program writes the same object",
         "InvalidAccessKeyId" => "check AWS_ACCESS_KEY_ID",
         "SignatureDoesNotMatch" => "check AWS_SECRET_ACCESS_KEY",
         "ExpiredToken" | "InvalidToken" => "check AWS_SESSION_TOKEN",

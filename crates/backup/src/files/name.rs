@@ -37,9 +37,8 @@ pub struct FileName {
     pub keys: Option<u64>,
     /// The checksum, if it is part of the name. Only the names of archive files can have it.
     pub checksum: Option<Checksum>,
-    /// Whether this scheduled backup is outside the directory of its hour. That happens if the
-    /// target was copied without its subdirectories. Archive files are never read from the top
-    /// level.
+    /// Whether this file of the schedule is outside the directory of its hour. That happens if the
+    /// target was copied without its subdirectories.
     pub is_at_top_level: bool,
 }
 
@@ -133,7 +132,7 @@ impl FileName {
     pub fn parse(path: &str) -> Option<Self> {
         let file_name = path.rsplit('/').next()?;
         let mut name = FileName::parse_file_name(file_name)?;
-        name.is_at_top_level = file_name == path && matches!(name.kind, FileKind::Scheduled { .. });
+        name.is_at_top_level = file_name == path && name.kind != FileKind::Manual;
         if name.to_string() == path { Some(name) } else { None }
     }
 
@@ -281,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn only_full_backups_are_listed_at_top_level() {
+    fn file_is_in_its_hour_or_at_top_level() {
         let start = "raftkv-5f0c2a9be1d34c77-20260301T140000.250Z-i5120-r4711";
         let [backup, archive] = ["-00000000000000aa.backup", "-00000000000000aa-00000000000000bb.archive"];
         for (directory, end, is_at_top_level) in [
@@ -290,7 +289,7 @@ mod tests {
             ("raftkv-5f0c2a9be1d34c77-20260301T15Z/", archive, None),
             ("", ".manual.backup", Some(false)),
             ("", backup, Some(true)),
-            ("", archive, None),
+            ("", archive, Some(true)),
             ("raftkv-5f0c2a9be1d34c77-20260301T14/", archive, None),
         ] {
             let path = format!("{directory}{start}{end}");

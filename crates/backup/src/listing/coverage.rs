@@ -9,7 +9,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::file_run::FileRun;
-use crate::{Damage, FLAT_TARGET, FileKind, FileName, Listing, RestorePoint};
+use crate::{Damage, FileKind, FileName, Listing, RestorePoint};
 
 /// The replicated [`StatusRecord`](crate::StatusRecord) is in the log and in every snapshot, so it
 /// has at most this many gaps.
@@ -267,6 +267,5 @@ fn gap_between(listing: &Listing, after: Option<RestorePoint>, until: Option<Res
     {
         return Gap { after, until, reason: GapReason::Other(format!("{} {damage}", run.first)) };
     }
-    let reason = if listing.is_flat() { GapReason::Other(FLAT_TARGET.to_owned()) } else { GapReason::FilesMissing };
-    Gap { after, until, reason }
+    Gap { after, until, reason: GapReason::FilesMissing }
 }

@@ -129,9 +129,10 @@ impl Listing {
         self.backup_names().filter(|name| name.kind != FileKind::Manual)
     }
 
-    /// Whether the scheduled backups are at the top level, where no archive file is listed.
-    pub(super) fn is_flat(&self) -> bool {
-        self.scheduled_backups().next_back().is_some_and(|name| name.is_at_top_level)
+    /// Whether the scheduled backups were copied out of their hours, without any archive file.
+    pub(super) fn lacks_archive(&self) -> bool {
+        let is_flat = self.scheduled_backups().all(|name| name.is_at_top_level);
+        is_flat && self.scheduled_backups().next().is_some() && !self.names().any(|name| name.is_archive())
     }
 
     /// Returns the usable backups of the schedule from the backup `oldest` on, or all of them.

@@ -21,19 +21,16 @@ use super::restore;
 use crate::files::name::{FileName, Hash};
 use crate::formats::encryption::Identities;
 use crate::formats::{archive, etcd_snapshot};
-use crate::{Error, FLAT_TARGET, ListedFile};
+use crate::{Error, ListedFile};
 
 /// A backup in a local file, with a list of the archive files that lead from there to a moment.
 pub struct LocalBackup {
     pub(crate) file: LocalFile,
     /// The backup's name, if the backup was chosen from a listing.
     pub(crate) name: Option<FileName>,
-    /// Whether that listing has scheduled backups at its top level, where no archive file is read.
-    pub(crate) is_from_flat_target: bool,
     pub(crate) archives: Vec<ListedFile>,
     pub(crate) until: Option<Moment>,
     pub(crate) identities: Identities,
-    pub(crate) notify: fn(String),
 }
 
 /// A backup whose archive files are all on this machine, too.
@@ -70,7 +67,6 @@ impl LocalChain {
         for (name, file) in &self.archives {
             self.backup.apply(state, *name, file, &|_| false, &mut drop)?;
         }
-        self.backup.warn_of_ignored_archive();
         Ok(())
     }
 }
@@ -97,12 +93,6 @@ impl LocalBackup {
     /// Returns the state in the full backup.
     pub(crate) fn read(&self) -> Result<State, Error> {
         restore::read_backup(self.path()).map_err(|error| Error::Unreadable(self.explain(error)))
-    }
-
-    pub(crate) fn warn_of_ignored_archive(&self) {
-        if self.is_from_flat_target {
-            (self.notify)(format!("warning: leaving out all writes after {}: {FLAT_TARGET}", self.url()));
-        }
     }
 
     fn open(&self) -> Result<SnapshotFile, Error> {

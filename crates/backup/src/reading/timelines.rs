@@ -22,11 +22,13 @@ pub async fn find(target: &Target, wanted: Option<ClusterTimeline>) -> Result<Ve
     Ok(catalogs)
 }
 
-/// Like [`find`], but fails with a list of the timelines unless there is exactly one.
+/// Like [`find`], but fails with a list of the timelines unless there is exactly one. It also
+/// fails for a copy that has left the archive behind.
 pub async fn choose(target: &Target, wanted: Option<ClusterTimeline>) -> Result<Catalog<'_>, Error> {
     let url = target.url("");
     let mut catalogs = find(target, wanted).await?;
     match (catalogs.len(), wanted) {
+        (1, _) if catalogs[0].listing.lacks_archive() => Err(Error::NoArchive(url)),
         (1, _) => Ok(catalogs.remove(0)),
         (0, None) => Err(Error::NoBackups(url)),
         (0, Some(id)) => {

@@ -19,7 +19,7 @@ use tokio::runtime::Handle;
 use tokio_util::task::TaskTracker;
 use tracing::warn;
 
-use super::connect;
+use super::connect::{self, Clients};
 use super::content::{FileContent, FileSizes};
 use super::location::S3Url;
 use super::retry::{Retrier, Retries};
@@ -33,9 +33,17 @@ const PARTS_MAX: u64 = 5000;
 
 type ObjectStream = BoxStream<'static, object_store::Result<Bytes>>;
 
+/// What an upload does if its object exists.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum IfExists {
+    Replace,
+    /// Fails with [`Error::Exists`], if the server supports conditional writes.
+    Fail,
+}
+
 #[derive(Clone)]
 pub struct Bucket {
-    client: AmazonS3,
+    clients: Clients,
     prefix: S3Url,
     retrier: Retrier,
     aborts: TaskTracker,
@@ -44,9 +52,9 @@ pub struct Bucket {
 impl Bucket {
     pub(crate) async fn open(prefix: &S3Url, retries: Retries) -> Result<Self, Error> {
         let bucket = prefix.bucket.clone();
-        let client = blocking::run(move || connect::client(&bucket)).await;
-        let client = client.map_err(|source| Error::S3 { operation: "use", url: prefix.to_string(), source })?;
-        Ok(Bucket { client, prefix: prefix.clone(), retrier: Retrier::new(retries), aborts: TaskTracker::new() })
+        let clients = blocking::run(move || connect::clients(&bucket)).await;
+        let clients = clients.map_err(|source| Error::S3 { operation: "use", url: prefix.to_string(), source })?;
+        Ok(Bucket { clients, prefix: prefix.clone(), retrier: Retrier::new(retries), aborts: TaskTracker::new() })
     }
 
     /// Opens a URL from the command line. If it names an object, also returns the object's name.
@@ -98,13 +106,13 @@ impl Bucket {
     }
 
     async fn list_page(&self, prefix: &str, options: PaginatedListOptions) -> Result<PaginatedListResult, Error> {
-        self.request("list", "", || self.client.list_paginated(Some(prefix), options.clone())).await
+        self.request("list", "", || self.clients.plain.list_paginated(Some(prefix), options.clone())).await
     }
 
     /// Returns the size of an object, or `None` if it does not exist.
     pub async fn size(&self, name: &str) -> Result<Option<u64>, Error> {
         let key = self.key(name);
-        let object = self.request("read", name, || if_exists(self.client.head(&key))).await?;
+        let object = self.request("read", name, || if_exists(self.clients.plain.head(&key))).await?;
         Ok(object.map(|object| object.size))
     }
 
@@ -121,7 +129,7 @@ impl Bucket {
     /// Like [`Bucket::get`], for an object that must exist. An interrupted download resumes.
     pub(crate) async fn read(&self, name: &str) -> Result<(u64, FileContent<'static>), Error> {
         let key = self.key(name);
-        let object = self.request("read", name, || self.client.get(&key)).await?;
+        let object = self.request("read", name, || self.clients.plain.get(&key)).await?;
         let meta = object.meta.clone();
         let size_bytes = meta.size;
         let mut chunks = object.into_stream();
@@ -150,7 +158,7 @@ impl Bucket {
     async fn resume(&self, object: &ObjectMeta, offset: u64) -> object_store::Result<ObjectStream> {
         let range = (offset > 0).then(|| (offset..).into());
         let options = GetOptions { range, if_match: object.e_tag.clone(), ..GetOptions::default() };
-        let mut chunks = self.client.get_opts(&object.location, options).await?.into_stream();
+        let mut chunks = self.clients.plain.get_opts(&object.location, options).await?.into_stream();
         let first = chunks.try_next().await?;
         Ok(stream::iter(first.map(Ok)).chain(chunks).boxed())
     }
@@ -158,12 +166,18 @@ impl Bucket {
     pub(crate) async fn replace(&self, name: &str, content: Vec<u8>) -> Result<(), Error> {
         let key = self.key(name);
         let content = PutPayload::from(content);
-        self.request("write", name, || self.client.put(&key, content.clone())).await.map(drop)
+        self.request("write", name, || self.clients.plain.put(&key, content.clone())).await.map(drop)
     }
 
     /// Writes an object, reads it back and returns its checksum. The object may exist even after an
     /// error.
-    pub async fn put(&self, name: &str, estimated_bytes: u64, content: impl BackupParts) -> Result<Checksum, Error> {
+    pub async fn put(
+        &self,
+        name: &str,
+        mode: IfExists,
+        estimated_bytes: u64,
+        content: impl BackupParts,
+    ) -> Result<Checksum, Error> {
         let part_bytes = PART_BYTES_MIN.max(estimated_bytes / PARTS_MAX) as usize;
         let mut parts = EqualParts {
             content: content.fuse(),
@@ -173,20 +187,29 @@ impl Bucket {
             url: self.url(name),
         };
         let first = parts.next().await?;
-        if first.len() < part_bytes {
-            self.replace(name, first).await?;
+        let written = if first.len() < part_bytes {
+            let (key, whole) = (self.key(name), PutPayload::from(first));
+            self.publish(name, mode, |client| client.put(&key, whole.clone())).await
         } else {
             let upload = self.begin_upload(name).await?;
-            match self.for_transfer().put_parts(name, &upload.id, first, &mut parts).await {
+            let written = self.for_transfer().put_parts(name, mode, &upload.id, first, &mut parts).await;
+            match written {
                 Ok(()) => upload.forget(),
-                Err(error) => {
-                    upload.abort().await;
-                    return Err(error);
-                }
+                Err(_) => upload.abort().await,
             }
-        }
+            written
+        };
+        // After a lost response, the retry finds this upload's own object. The content tells.
+        let existed = match written {
+            Ok(()) => false,
+            Err(Error::Exists(_)) => true,
+            Err(error) => return Err(error),
+        };
         let (_, content) = self.for_transfer().read(name).await?;
-        parts.digest.checksum().read_back(content, self.url(name)).await
+        match parts.digest.checksum().read_back(content, self.url(name)).await {
+            Err(Error::Mismatch { url, .. }) if existed => Err(Error::Exists(url)),
+            verified => verified,
+        }
     }
 
     /// Tests write access by starting a multipart upload and aborting it. A test object would stay
@@ -198,7 +221,7 @@ impl Bucket {
 
     async fn begin_upload(&self, name: &str) -> Result<Upload, Error> {
         let key = self.key(name);
-        let id = self.request("write", name, || self.client.create_multipart(&key)).await?;
+        let id = self.request("write", name, || self.clients.plain.create_multipart(&key)).await?;
         let abort = self.clone().abort_upload(name.to_owned(), id.clone());
         Ok(Upload { id, abort: Some(Box::pin(self.aborts.track_future(abort))) })
     }
@@ -207,6 +230,7 @@ impl Bucket {
     async fn put_parts(
         &self,
         name: &str,
+        mode: IfExists,
         upload: &MultipartId,
         mut part: Vec<u8>,
         later: &mut EqualParts<impl BackupParts>,
@@ -215,21 +239,42 @@ impl Bucket {
         let mut ids = Vec::new();
         while !part.is_empty() {
             let payload = PutPayload::from(part);
-            let send = || self.client.put_part(&key, upload, ids.len(), payload.clone());
+            let send = || self.clients.plain.put_part(&key, upload, ids.len(), payload.clone());
             ids.push(self.request("write", name, send).await?);
             drop(payload);
             part = later.next().await?;
         }
         // If the response is lost, the retry finds that the upload no longer exists. The caller
         // reads the object back, which shows whether the upload was completed.
-        let complete = || if_exists(self.client.complete_multipart(&key, upload, ids.clone()));
-        self.request("write", name, complete).await.map(drop)
+        self.publish(name, mode, |client| if_exists(client.complete_multipart(&key, upload, ids.clone()))).await
+    }
+
+    /// Sends the request that makes an object appear.
+    async fn publish<'a, T, E: Into<S3Error>, F>(
+        &'a self,
+        name: &str,
+        mode: IfExists,
+        send: impl Fn(&'a AmazonS3) -> F,
+    ) -> Result<(), Error>
+    where
+        F: Future<Output = Result<T, E>>,
+    {
+        if mode == IfExists::Fail {
+            match self.request("write", name, || send(&self.clients.if_absent)).await.map(drop) {
+                Err(Error::S3 { source, .. }) if source.is_failed_condition() => {
+                    return Err(Error::Exists(self.url(name)));
+                }
+                Err(Error::S3 { source, .. }) if source.may_be_unsupported() => {}
+                outcome => return outcome,
+            }
+        }
+        self.request("write", name, || send(&self.clients.plain)).await.map(drop)
     }
 
     /// Aborts a multipart upload, without retries. If that fails, the uploaded parts stay
     /// invisible, and the bucket's lifecycle rule removes them.
     async fn abort_upload(self, name: String, upload: MultipartId) {
-        if let Err(error) = if_exists(self.client.abort_multipart(&self.key(&name), &upload)).await {
+        if let Err(error) = if_exists(self.clients.plain.abort_multipart(&self.key(&name), &upload)).await {
             warn!("{}", self.error("abort the upload of", &name, error));
         }
     }
@@ -243,7 +288,7 @@ impl Bucket {
     /// Deletes an object if it exists.
     pub async fn delete(&self, name: &str) -> Result<(), Error> {
         let key = self.key(name);
-        self.request("delete", name, || if_exists(self.client.delete(&key))).await.map(drop)
+        self.request("delete", name, || if_exists(self.clients.plain.delete(&key))).await.map(drop)
     }
 
     /// Sends a request about the object `name`, and repeats it after a transient error.

@@ -4,10 +4,11 @@ use std::env;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hyper::header::{HeaderMap, HeaderValue, IF_NONE_MATCH};
 use hyper_util::client::proxy::matcher::Matcher;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Setting, Checksum};
 use object_store::client::ReqwestConnector;
-use object_store::{ClientConfigKey, RetryConfig};
+use object_store::{ClientConfigKey, ClientOptions, RetryConfig};
 use rustls::crypto::ring::kx_group::SECP384R1;
 
 use super::http_client::{self, CONNECT_TIMEOUT};
@@ -19,8 +20,17 @@ use crate::error::s3::S3Error;
 const RETRIES_MAX: usize = 2;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns a client without contacting the server. This blocks while it reads the CA certificates.
-pub fn client(bucket: &str) -> Result<AmazonS3, S3Error> {
+/// The clients of one bucket, which share their credentials and connections.
+#[derive(Clone)]
+pub struct Clients {
+    pub plain: AmazonS3,
+    /// Sends `If-None-Match: *`. The library has no other way to complete a multipart upload with
+    /// that condition.
+    pub if_absent: AmazonS3,
+}
+
+/// Returns clients without contacting the server. This blocks while it reads the CA certificates.
+pub fn clients(bucket: &str) -> Result<Clients, S3Error> {
     install_crypto_provider();
     let builder = AmazonS3Builder::from_env();
     check_settings(&builder)?;
@@ -58,7 +68,10 @@ pub fn client(bucket: &str) -> Result<AmazonS3, S3Error> {
     let proxies = if uses_proxies { proxies } else { Arc::new(Matcher::builder().build()) };
     let http = CheckedConnector { connector, proxies };
     let no_retries = RetryConfig { max_retries: 0, ..RetryConfig::default() };
-    Ok(builder.with_credentials(credentials).with_http_connector(http).with_retry(no_retries).build()?)
+    let builder = builder.with_credentials(credentials).with_http_connector(http).with_retry(no_retries);
+    let condition = HeaderMap::from_iter([(IF_NONE_MATCH, HeaderValue::from_static("*"))]);
+    let options = ClientOptions::new().with_allow_http(is_plain).with_default_headers(condition);
+    Ok(Clients { if_absent: builder.clone().with_client_options(options).build()?, plain: builder.build()? })
 }
 
 /// Sets the algorithms of the HTTP clients. Unlike a member's ports, they offer the curve P-384,

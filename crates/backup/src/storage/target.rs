@@ -10,7 +10,7 @@ use std::ops::Range;
 use futures_util::StreamExt;
 use raftkv_log::DiskUsage;
 
-use super::bucket::{Bucket, PART_BYTES_MIN};
+use super::bucket::{Bucket, IfExists, PART_BYTES_MIN};
 use super::content::{FileContent, FileSizes};
 use super::directory::BackupDirectory;
 use super::location::Location;
@@ -194,7 +194,7 @@ async fn put_object(
     estimated_bytes: u64,
     parts: impl BackupParts,
 ) -> Result<Checksum, Error> {
-    let written = bucket.put(&name.to_string(), estimated_bytes, parts).await;
+    let written = bucket.put(&name.to_string(), IfExists::Replace, estimated_bytes, parts).await;
     if matches!(written, Err(Error::Mismatch { .. })) && !name.is_archive() {
         bucket.delete(&name.to_string()).await?;
     }

@@ -33,7 +33,7 @@ use crate::listing::file_run::FileRun;
 use crate::storage::bucket::Bucket;
 use crate::storage::location::Location;
 use crate::storage::target::Target;
-use crate::{ClusterTimeline, Error, FLAT_TARGET, ListedFile, Retries};
+use crate::{ClusterTimeline, Error, ListedFile, Retries};
 
 /// What to fetch from a location, and how.
 pub struct Fetch<'a> {
@@ -101,7 +101,6 @@ impl Fetch<'_> {
         let load = async |backup: LocalBackup| {
             let mut state = backup.read()?;
             self.replay(target, &backup, &mut state, &|_| false, drop).await?;
-            backup.warn_of_ignored_archive();
             Ok(Fetched::State(Box::new(state)))
         };
         self.read_chain(&mut timelines::choose(target, self.timeline).await?, load).await
@@ -271,15 +270,7 @@ impl Fetch<'_> {
         let target = catalog.scan.target;
         let stored = self.download_one(target, catalog.listing.backup(base)).await?;
         let file = self.decrypt(stored)?;
-        Ok(LocalBackup {
-            file,
-            name: Some(base),
-            is_from_flat_target: catalog.listing.is_flat(),
-            archives,
-            until: self.until,
-            identities: self.identities.clone(),
-            notify: self.notify,
-        })
+        Ok(LocalBackup { file, name: Some(base), archives, until: self.until, identities: self.identities.clone() })
     }
 
     fn single_file(&self, file: LocalFile) -> Result<LocalChain, Error> {
@@ -301,15 +292,8 @@ impl Fetch<'_> {
         }
         // If the path is not a regular file, opening it later gives a clearer error.
         let file = if file.path().is_file() { self.decrypt(file)? } else { file };
-        let backup = LocalBackup {
-            file,
-            name: None,
-            is_from_flat_target: false,
-            archives: Vec::new(),
-            until: None,
-            identities: self.identities.clone(),
-            notify: self.notify,
-        };
+        let backup =
+            LocalBackup { file, name: None, archives: Vec::new(), until: None, identities: self.identities.clone() };
         Ok(LocalChain { backup, archives: Vec::new() })
     }
 
@@ -352,7 +336,6 @@ impl Fetch<'_> {
         };
         self.check_nothing_missing(catalog, base).await?;
         let why = match later.iter().find(|name| name.kind != FileKind::Manual) {
-            _ if listing.is_flat() => FLAT_TARGET.to_owned(),
             Some(&next) => self.explain_gap(catalog, next).await?,
             None if !later.is_empty() => "a manual backup restores only the time at which it was taken".to_owned(),
             None => "the backups have no later change; omit the revision or time to get the newest state".to_owned(),

@@ -87,11 +87,7 @@ impl Fetch<'_> {
     }
 
     async fn inspect_chain(&self, target: &Target, backup: &LocalBackup) -> Result<InspectionReport, Error> {
-        let replay = async |state: &mut State| {
-            self.replay(target, backup, state, &|_| false, drop).await?;
-            backup.warn_of_ignored_archive();
-            Ok(())
-        };
+        let replay = async |state: &mut State| self.replay(target, backup, state, &|_| false, drop).await;
         inspect_backup(backup, replay).await
     }
 

@@ -14,8 +14,8 @@ use futures_util::StreamExt;
 use raftkv_backup::fetch::progress;
 use raftkv_backup::restore::{self, BackupHeader, verify_backup};
 use raftkv_backup::{
-    Bucket, Catalog, ClusterTimeline, Error as BackupError, FileKind, FileName, Listing, Location, PartialFile,
-    Recipients, Retries, S3Url, Target, read_parts,
+    Bucket, Catalog, ClusterTimeline, Error as BackupError, FileKind, FileName, IfExists, Listing, Location,
+    PartialFile, Recipients, Retries, S3Url, Target, read_parts,
 };
 use raftkv_client::Client;
 use raftkv_config::kind::Declare;
@@ -168,7 +168,8 @@ impl Backup {
         if exists {
             overwrite(&bucket, &key, &file).await?;
         } else {
-            put_named(&bucket, &key, &file).await?;
+            let mode = if self.force { IfExists::Replace } else { IfExists::Fail };
+            put_named(&bucket, &key, mode, &file).await?;
         }
         Ok(Saved { url: bucket.url(&key), bytes: file.size_bytes(), revision: header.revision })
     }

@@ -4,7 +4,7 @@ use std::process;
 use std::time::Duration;
 
 use raftkv_backup::fetch::progress;
-use raftkv_backup::{Bucket, PartialFile, read_parts};
+use raftkv_backup::{Bucket, Error as BackupError, IfExists, PartialFile, read_parts};
 use raftkv_store::moment::Time;
 use tokio::time::timeout;
 
@@ -17,7 +17,7 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Uploads a file under a name that only this command uses. After a failure, the object may exist
 /// without being verified, so it is deleted.
 pub async fn put_unique(bucket: &Bucket, key: &str, file: &PartialFile) -> Result<()> {
-    let uploaded = put(bucket, key, file).await;
+    let uploaded = put(bucket, key, IfExists::Replace, file).await;
     if uploaded.is_err() {
         clean_up(bucket, key).await;
     }
@@ -26,8 +26,13 @@ pub async fn put_unique(bucket: &Bucket, key: &str, file: &PartialFile) -> Resul
 
 /// Uploads a file as a new object with the name that the user gave. A failure deletes nothing,
 /// because another command may have saved its backup under that name meanwhile.
-pub async fn put_named(bucket: &Bucket, key: &str, file: &PartialFile) -> Result<()> {
-    put(bucket, key, file).await.map_err(|error| unknown(error, format!("{} may exist unverified", bucket.url(key))))
+pub async fn put_named(bucket: &Bucket, key: &str, mode: IfExists, file: &PartialFile) -> Result<()> {
+    put(bucket, key, mode, file).await.map_err(|error| match error {
+        CommandError::Backup(cause) if matches!(*cause, BackupError::Exists(_)) => {
+            CommandError::File(format!("{cause}. Choose another key or add --force"))
+        }
+        error => unknown(error, format!("{} may exist unverified", bucket.url(key))),
+    })
 }
 
 /// Replaces an object.
@@ -38,7 +43,7 @@ pub async fn put_named(bucket: &Bucket, key: &str, file: &PartialFile) -> Result
 pub async fn overwrite(bucket: &Bucket, key: &str, file: &PartialFile) -> Result<()> {
     let trial = format!("{key}.{}-{}.new", Time::now().0, process::id());
     put_unique(bucket, &trial, file).await?;
-    if let Err(error) = put(bucket, key, file).await {
+    if let Err(error) = put(bucket, key, IfExists::Replace, file).await {
         let [url, trial_url] = [key, &trial].map(|key| bucket.url(key));
         return Err(unknown(error, format!("{url} may have been replaced; the new backup is intact in {trial_url}")));
     }
@@ -56,12 +61,12 @@ fn unknown(error: CommandError, state: String) -> CommandError {
 }
 
 /// Uploads a file and reads it back.
-async fn put(bucket: &Bucket, key: &str, file: &PartialFile) -> Result<()> {
+async fn put(bucket: &Bucket, key: &str, mode: IfExists, file: &PartialFile) -> Result<()> {
     let content =
         file.reopen().map_err(|error| CommandError::File(format!("cannot read {}: {error}", file.path().display())))?;
     let progress = progress("uploading", file.size_bytes());
     let parts = read_parts(progress.wrap_read(content));
-    let uploaded = until_signal(async { Ok(bucket.put(key, file.size_bytes(), parts).await?) }).await;
+    let uploaded = until_signal(async { Ok(bucket.put(key, mode, file.size_bytes(), parts).await?) }).await;
     if timeout(CLEANUP_TIMEOUT, bucket.wait_for_aborts()).await.is_err() {
         warn(format_args!("cannot abort the upload of {} within {CLEANUP_TIMEOUT:?}", bucket.url(key)));
     }
