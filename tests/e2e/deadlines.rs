@@ -72,6 +72,8 @@ fn restore_brings_back_no_expired_key() {
     let (mut cluster, ports) = start(1);
     let shell = crate::shell::Shell::new(&cluster);
     let deadline = set_deadlines(ports[0]);
+    let later = deadline + 1000;
+    assert_eq!(query(&mut connect(ports[0]), &format!("SET later v EXAT {later}")), "OK");
     shell.must_run("backup saved");
     let node = &mut cluster.nodes[0];
     node.wipe();
@@ -79,6 +81,18 @@ fn restore_brings_back_no_expired_key() {
     wait_until_after(deadline);
     node.start();
     assert_eq!(first_read(ports[0]), ONLY_RELATIVE);
+
+    // etcd's format has no deadlines, so the export must apply them.
+    let exported = unix_seconds();
+    shell.must_run("export --format etcd --from saved --file saved.db");
+    node.wipe();
+    shell.must_run(&format!("restore saved.db --data-dir {}", node.dir.display()));
+    node.start();
+    assert_eq!(first_read(ports[0]), ONLY_RELATIVE);
+    let json = |line: &str| shell.must_run(&format!("{line} -o json")).parse::<serde_json::Value>().unwrap();
+    let lease = json(&format!("lease get {}", json("list later")["lease"]));
+    let ttl_seconds = lease["ttl_ms"].as_u64().unwrap() / 1000;
+    assert!((later - unix_seconds()..=later - exported).contains(&ttl_seconds), "{lease}");
 }
 
 #[test]

@@ -11,6 +11,7 @@ use raftkv_etcd_proto::authpb::permission::Type;
 use raftkv_etcd_proto::authpb::{Permission, Role, User, UserAddOptions};
 use raftkv_etcd_proto::mvccpb::KeyValue;
 use raftkv_store::backup::{self as store, Access, Auth, Bounds, PasswordHash, ROOT, SnapshotCopy, State};
+use raftkv_store::moment::Time;
 use raftkv_store::{Hasher, ListedMember, StoreTime};
 
 use super::members::write_members;
@@ -44,10 +45,11 @@ pub fn hash_password(password: &str) -> Result<PasswordHash, String> {
 
 /// Writes a snapshot into an empty file. Returns warnings about what etcd cannot represent.
 pub fn write(state: &State, root_password: Option<&PasswordHash>, mut file: &File) -> io::Result<Vec<String>> {
-    let database_bytes = write_database(&SnapshotCopy::new(state.clone()), root_password, &[], &mut file)?;
+    let now = current_time(state);
+    let database_bytes = write_database(&SnapshotCopy::new(state.clone()), now, root_password, &[], &mut file)?;
     file.write_all_at(&sha256(file, database_bytes)?, database_bytes)?;
 
-    let mut warnings = warn_of_leases(state);
+    let mut warnings = warn_of_leases(state, now);
     for name in state.auth().users_without_bcrypt().filter(|name| name != ROOT || root_password.is_none()) {
         warnings.push(format!(
             "etcd cannot verify the password hash of user {name:?}; after the restore, set the password with `etcdctl \
@@ -67,12 +69,34 @@ pub fn write(state: &State, root_password: Option<&PasswordHash>, mut file: &Fil
 /// Streams the database for `etcdctl snapshot save`, without the SHA-256. It converts the state as
 /// [`write()`] does, and fails only if writing to `out` fails, or if the copy is aborted.
 pub fn save(copy: &SnapshotCopy, members: &[ListedMember], out: &mut dyn Write) -> io::Result<()> {
-    write_database(copy, None, members, out).map(drop)
+    let now = copy.with(|state| current_time(state))?;
+    write_database(copy, now, None, members, out).map(drop)
+}
+
+/// Returns the state's time with the current Unix time. The state may come from an old backup, or
+/// from a member without a quorum. Relative TTLs pause meanwhile, but absolute deadlines do not.
+fn current_time(state: &State) -> StoreTime {
+    let time = state.time();
+    StoreTime { unix_millis: time.unix_millis.max(Time::now().0), ..time }
+}
+
+fn has_expired(lease: store::Lease, now: StoreTime) -> bool {
+    lease.absolute_deadline().is_some_and(|deadline| deadline < now.unix())
+}
+
+/// Calls `visit` for each lease, without holding the copy's lock.
+fn visit_leases(copy: &SnapshotCopy, mut visit: impl FnMut(u64, store::Lease) -> io::Result<()>) -> io::Result<()> {
+    for position in 0.. {
+        let Some((id, lease)) = copy.with(|state| state.leases().iter_from(position).next())? else { break };
+        visit(id, lease)?;
+    }
+    Ok(())
 }
 
 /// Returns the size of the database.
 fn write_database(
     copy: &SnapshotCopy,
+    now: StoreTime,
     root_password: Option<&PasswordHash>,
     members: &[ListedMember],
     out: &mut dyn Write,
@@ -80,9 +104,9 @@ fn write_database(
     let auth = copy.with(|state| state.auth().clone())?;
     let mut out = BufWriter::with_capacity(BUFFER_BYTES, out);
     let database_bytes = bolt::write(&mut out, |out| {
-        write_keys(copy, out)?;
+        write_keys(copy, now, out)?;
         write_meta(copy, out)?;
-        write_leases(copy, out)?;
+        write_leases(copy, now, out)?;
         write_users(&auth, root_password, out)?;
         write_roles(&auth, out)?;
         out.put(AUTH_ENABLED, [u8::from(auth.is_enabled())])?;
@@ -95,7 +119,7 @@ fn write_database(
     Ok(database_bytes)
 }
 
-fn write_keys(copy: &SnapshotCopy, out: &mut BoltWriter<'_>) -> io::Result<()> {
+fn write_keys(copy: &SnapshotCopy, now: StoreTime, out: &mut BoltWriter<'_>) -> io::Result<()> {
     let mut last = 1;
     let mut position = 0;
     copy.visit_versions(|revision, key, after| {
@@ -112,6 +136,23 @@ fn write_keys(copy: &SnapshotCopy, out: &mut BoltWriter<'_>) -> io::Result<()> {
         }
         out.put(name, change.encode_to_vec())
     })?;
+
+    // One more revision deletes the keys whose absolute deadline has passed, as the cluster would
+    // have done. So the history stays intact, and watchers that resume see the deletions.
+    let next = copy.with(|state| state.revision() + 1)?;
+    let mut positions = 0..;
+    visit_leases(copy, |id, lease| {
+        if !has_expired(lease, now) {
+            return Ok(());
+        }
+        let keys = copy.with(|state| Vec::from_iter(state.leases().keys(id).map(Bytes::copy_from_slice)))?;
+        for (key, position) in keys.into_iter().zip(&mut positions) {
+            last = next;
+            out.put(change_name(next, position, true), KeyValue { key, ..KeyValue::default() }.encode_to_vec())?;
+        }
+        Ok(())
+    })?;
+
     // `--bump-revision` counts from the last change, so the newest revision must have one. A
     // deletion with an empty key serves as that change. In a backup, which has no history, the
     // first complete revision is the one after the current revision.
@@ -148,12 +189,13 @@ fn write_meta(copy: &SnapshotCopy, out: &mut BoltWriter<'_>) -> io::Result<()> {
     out.end_bucket(META)
 }
 
-fn write_leases(copy: &SnapshotCopy, out: &mut BoltWriter<'_>) -> io::Result<()> {
-    let now = copy.with(|state| state.time())?;
-    for position in 0.. {
-        let Some((id, lease)) = copy.with(|state| state.leases().iter_from(position).next())? else { break };
-        out.put(id.to_be_bytes(), Lease { id, ttl_seconds: ttl_seconds(lease, now) }.encode_to_vec())?;
-    }
+fn write_leases(copy: &SnapshotCopy, now: StoreTime, out: &mut BoltWriter<'_>) -> io::Result<()> {
+    visit_leases(copy, |id, lease| {
+        if has_expired(lease, now) {
+            return Ok(());
+        }
+        out.put(id.to_be_bytes(), Lease { id, ttl_seconds: ttl_seconds(lease, now) }.encode_to_vec())
+    })?;
     out.end_bucket(LEASES)
 }
 
@@ -166,15 +208,23 @@ fn ttl_seconds(lease: store::Lease, now: StoreTime) -> u64 {
     ttl_millis.div_ceil(1000).clamp(1, TTL_SECONDS_MAX)
 }
 
-fn warn_of_leases(state: &State) -> Vec<String> {
+fn warn_of_leases(state: &State, now: StoreTime) -> Vec<String> {
     let mut warnings = Vec::new();
     let mut of_keys = 0;
+    let mut expired = 0;
     let mut rounded = 0;
     let mut negative = 0;
     for (id, lease) in state.leases().iter() {
+        if has_expired(lease, now) {
+            expired += 1_u64;
+            continue;
+        }
         of_keys += u64::from(lease.is_of_key);
-        rounded += u64::from(!lease.is_of_key && ttl_seconds(lease, state.time()) * 1000 != lease.ttl_millis);
+        rounded += u64::from(!lease.is_of_key && ttl_seconds(lease, now) * 1000 != lease.ttl_millis);
         negative += u64::from(id.cast_signed() < 0);
+    }
+    if expired > 0 {
+        warnings.push(format!("leaving out {} whose absolute deadline has passed", counted(expired, "key")));
     }
     if of_keys > 0 {
         let keys = counted(of_keys, "key");
