@@ -1,5 +1,6 @@
 //! Reads the TOML file of `--config`, and translates each key into the flag with the same name.
 
+use std::io::ErrorKind;
 use std::path::Path;
 
 use clap::{Arg, Command};
@@ -15,6 +16,12 @@ pub const FLAG: &str = "config";
 /// clap uses the same value.
 const SIMILARITY_MIN: f64 = 0.7;
 
+/// etcd's sample file, with all its comments, has a tenth of this size.
+const FILE_BYTES_MAX: usize = 64 << 10;
+
+/// No setting has a longer name.
+const EXCERPT_CHARS_MAX: usize = 80;
+
 /// One key of the file.
 #[derive(Debug)]
 pub struct FileSetting {
@@ -25,18 +32,42 @@ pub struct FileSetting {
     pub line: String,
 }
 
-/// Reads a file whose keys are flags of `server`. clap checks the values later.
+/// Returns the text of a configuration file, in any format.
+pub fn read_text(path: &Path) -> Result<String, String> {
+    let failed = |why| format!("cannot read the configuration file {}: {why}", typed_path::shown(path).display());
+    match text::read_to_string(path) {
+        Ok(text) if text.len() <= FILE_BYTES_MAX => Ok(text),
+        Err(error) if error.kind() != ErrorKind::FileTooLarge => Err(failed(error.to_string())),
+        Ok(_) | Err(_) => Err(failed(format!("it exceeds the limit of {} KiB", FILE_BYTES_MAX >> 10))),
+    }
+}
+
+/// Returns the error for an empty file, as a failed template or a full disk leaves it.
+pub fn empty_file_error(path: &Path) -> String {
+    format!(
+        "the configuration file {} has no settings, so this member could start an empty store in the default \
+         data directory; restore the file, or start without it",
+        typed_path::shown(path).display()
+    )
+}
+
+/// Returns the start of a name from a file, for a message.
+pub fn excerpt(name: &str) -> String {
+    match name.char_indices().nth(EXCERPT_CHARS_MAX) {
+        Some((end, _)) => format!("{}…", &name[..end]),
+        None => name.to_owned(),
+    }
+}
+
+/// Parses the file at `path`, whose keys are flags of `server`. clap checks the values later.
 ///
 /// An error names the line without quoting it, in case it has a secret.
-pub fn read(path: &Path, server: &Command) -> Result<Vec<FileSetting>, String> {
-    let text = text::read_to_string(path).map_err(|error| {
-        format!("cannot read the configuration file {}: {error}", typed_path::shown(path).display())
-    })?;
+pub fn parse(text: &str, path: &Path, server: &Command) -> Result<Vec<FileSetting>, String> {
     let line_at = |offset: usize| {
         let number = 1 + text.bytes().take(offset).filter(|byte| *byte == b'\n').count();
         format!("{}, line {number}", path.display())
     };
-    let table = DeTable::parse(&text).map_err(|error| {
+    let table = DeTable::parse(text).map_err(|error| {
         let line = line_at(error.span().map_or(0, |span| span.start));
         format!("{line}: invalid TOML: {}; write a setting like tick = \"100ms\"", error.message())
     })?;
@@ -46,7 +77,7 @@ pub fn read(path: &Path, server: &Command) -> Result<Vec<FileSetting>, String> {
     keys.sort_by_key(|(key, _)| key.span().start);
     let mut settings = Vec::new();
     for (key, value) in keys {
-        let name = key.get_ref().to_string();
+        let name = excerpt(key.get_ref());
         let line = line_at(key.span().start);
         let text = match flags().find(|arg| arg.get_long() == Some(&name)) {
             Some(flag) => to_text(flag, &name, value.get_ref()),

@@ -31,6 +31,7 @@ use raftkv_log::{Durability, MemberId, Options, SnapshotPolicy, Startup, Tls, UR
 pub use self::backups::BackupFlags;
 pub use self::data_dir::DEFAULT_DIR;
 pub use self::etcd::{DropIn, EtcdFlags};
+pub use self::file::{empty_file_error, excerpt, read_text as read_configuration_file};
 use self::kind::Declare;
 pub use self::logging::{DeferredLogLine, LogFormat};
 pub use self::shares::Shares;

@@ -70,6 +70,11 @@ impl Shares {
         [(QUOTA_BYTES.to_owned(), quota), (HISTORY_BYTES.to_owned(), history)].into()
     }
 
+    /// Returns the history limit that applies, which is at least the minimum and at most the cap.
+    pub fn effective_history_bytes(&self) -> u64 {
+        self.history_bytes.clamp(HISTORY_BYTES_MIN.get(), self.history_cap_bytes())
+    }
+
     /// Returns the largest history: half of a safe quota.
     ///
     /// The cap depends only on the memory limit. If a flag could raise this cap, then omitting that

@@ -19,7 +19,7 @@ use crate::file::FileSetting;
 use crate::kind::{FlagKind, check_path, reject_empty};
 pub use crate::variables::Variables;
 use crate::variables::{is_service_link, reject_typos};
-use crate::{file, values};
+use crate::{file, image, values};
 
 /// The commands that take the server's flags.
 const SERVER_COMMANDS: [&str; 2] = ["serve", "config"];
@@ -196,12 +196,23 @@ impl<'a> SettingSources<'a> {
     fn read_file(&mut self) -> Result<(), String> {
         let Some(flag) = self.command.get_arguments().find(|arg| arg.get_id() == file::FLAG) else { return Ok(()) };
         let (_, Some(path)) = self.find(flag, file::FLAG)? else { return Ok(()) };
-        self.file = file::read(path.as_ref(), self.command)?;
+        let path = PathBuf::from(path);
+        let text = file::read_text(&path)?;
+        if text.trim().is_empty() && !self.names_data_dir() {
+            return Err(file::empty_file_error(&path));
+        }
+        self.file = file::parse(&text, &path, self.command)?;
         // `RAFTKV_SECRET` has no flag, but overrides the file like any other variable.
         if self.variables.is_some_and(|variables| variables.contains_key(OsStr::new(SECRET_VARIABLE))) {
             self.file.retain(|entry| entry.name != "secret-file");
         }
         Ok(())
+    }
+
+    /// Whether a flag or a variable decides the data directory.
+    fn names_data_dir(&self) -> bool {
+        let is_typed = ["data_dir", TEMPORARY].iter().any(|id| self.command_line.get(id).is_some());
+        is_typed || self.variables.and_then(image::data_dir).is_some()
     }
 
     /// Returns the source that decides a flag, and its value.

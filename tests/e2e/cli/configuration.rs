@@ -75,7 +75,7 @@ fn every_setting_survives_the_round_trip() {
         let settings = printed.lines().map(|line| line.trim_start_matches("# ").rsplit_once(" # ").unwrap().0);
         settings.filter(|setting| setting.contains(" = ")).map(str::to_owned).collect::<Vec<_>>()
     };
-    let defaults = settings(&config("", &[], &[]).unwrap());
+    let defaults = settings(&config("# No settings", &[], &[]).unwrap());
     assert!(defaults.contains(&"redis-scripts = true".to_owned()), "{defaults:?}");
     assert_eq!(settings(&config(&defaults.join("\n"), &[], &[]).unwrap()), defaults);
     // Mandatory client certificates need a CA.
@@ -142,4 +142,51 @@ fn errors_name_the_line_and_the_remedy() {
     }
     let error = config("", &["--config", "missing.toml"], &[]).unwrap_err();
     assert!(error.contains("cannot read the configuration file /") && error.contains("/missing.toml"), "{error}");
+}
+
+#[test]
+fn empty_file_needs_a_named_data_directory() {
+    for file in ["", "\u{feff}", " \r\n"] {
+        assert!(config(file, &[], &[]).unwrap_err().contains("has no settings"), "{file:?}");
+        config(file, &["--data-dir", "data"], &[]).unwrap();
+        config(file, &[], &[("RAFTKV_DATA_DIR", "data")]).unwrap();
+    }
+    // `raftkv config` prints only comments if all settings have their defaults.
+    config("# tick = '100ms'", &[], &[]).unwrap();
+}
+
+#[test]
+fn unusable_etcd_file_is_refused_briefly() {
+    let directory = TempDir::new().unwrap();
+    for (file, cause) in [
+        (String::new(), "has no settings"),
+        ("# Generated\n---\n".to_owned(), "has no settings"),
+        ("[".repeat(60_000), "opening brackets"),
+        ("[".repeat(100_000), "64 KiB"),
+        (format!("? {}\n: {{a: b}}", "k".repeat(60_000)), "unknown section"),
+    ] {
+        fs::write(directory.path().join("etcd.yml"), file).unwrap();
+        // The second flag keeps a member that accepts the file from starting.
+        let mut command = raftkv(&["etcd", "--config-file=etcd.yml", "--client-cert-auth"]);
+        let error = String::from_utf8(command.current_dir(&directory).output().unwrap().stderr).unwrap();
+        assert!(error.contains(cause) && error.len() < 500, "{error:.500}");
+    }
+}
+
+#[test]
+fn huge_key_is_not_echoed() {
+    for (bytes, cause) in [(60_000, "unknown key"), (1 << 20, "64 KiB")] {
+        let error = config(&format!("{} = 1", "k".repeat(bytes)), &[], &[]).unwrap_err();
+        assert!(error.contains(cause) && error.len() < 500, "{error:.500}");
+    }
+}
+
+#[test]
+fn size_that_does_not_apply_gets_a_remark() {
+    let printed = config("memory-bytes = '256MiB'", &["--quota-bytes=500MiB", "--history-bytes=100MiB"], &[]).unwrap();
+    for line in
+        ["quota-bytes = \"500MiB\" # flag, but 64MiB applies", "history-bytes = \"100MiB\" # flag, but 32MiB applies"]
+    {
+        assert!(printed.lines().any(|printed| printed == line), "{line} is missing:\n{printed}");
+    }
 }

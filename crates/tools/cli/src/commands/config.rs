@@ -6,6 +6,7 @@ use clap::Args;
 use raftkv_base::message::printable;
 use raftkv_config::sources::{RawSetting, SettingSource};
 use raftkv_config::{Config, Shares};
+use raftkv_store::settings::format_bytes;
 use raftkv_tls::{Keyring, PeerNames, SECRET_VARIABLE, SecretSource};
 
 use crate::error::{CommandError, Result, succeed, warn};
@@ -65,7 +66,19 @@ impl ShowConfig {
         };
         let value = to_toml(value, *is_boolean);
         let marker = if *source == SettingSource::Default { "# " } else { "" };
-        format!("{:COMMENT_COLUMN$} # {source}", format!("{marker}{name} = {value}"))
+        let remark = self.adjusted_bytes(name).map(|bytes| format!(", but {} applies", format_bytes(bytes)));
+        format!("{:COMMENT_COLUMN$} # {source}{}", format!("{marker}{name} = {value}"), remark.unwrap_or_default())
+    }
+
+    /// Returns the size that applies instead of a setting, if the member would not use it as it is.
+    fn adjusted_bytes(&self, name: &str) -> Option<u64> {
+        let shares = || Shares::new(&self.config);
+        let (wanted, effective) = match name {
+            "quota-bytes" => (self.config.quota_bytes?, shares().quota_bytes),
+            "history-bytes" => (self.config.history_bytes?, shares().effective_history_bytes()),
+            _ => return None,
+        };
+        (effective != wanted).then_some(effective)
     }
 
     /// Returns a default that depends on other settings or on the machine.
@@ -75,7 +88,7 @@ impl ShowConfig {
             "data-dir" if !self.config.temporary => self.config.data_dir().display().to_string(),
             "memory-bytes" => shares().memory_bytes.to_string(),
             "quota-bytes" => shares().quota_bytes.to_string(),
-            "history-bytes" => shares().history_bytes.to_string(),
+            "history-bytes" => shares().effective_history_bytes().to_string(),
             "client-memory-bytes" => shares().client_bytes.to_string(),
             _ => return None,
         })

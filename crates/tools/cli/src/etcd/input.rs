@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fmt::Display;
 
-use raftkv_base::{text, typed_path};
-use raftkv_config::DeferredLogLine;
 use raftkv_config::kind::reject_empty;
 use raftkv_config::sources::Variables;
 use raftkv_config::values::boolean;
+use raftkv_config::{DeferredLogLine, empty_file_error, excerpt, image, read_configuration_file};
 use serde::Deserialize;
 use yaml_serde::Value as Yaml;
 
@@ -17,6 +16,9 @@ use super::table::{EtcdSetting, SETTINGS};
 /// The settings that select the data directory or the cluster. etcd takes an empty value for the
 /// default, with which the member would start an empty store after a failed substitution.
 const NEVER_EMPTY: [&str; 3] = ["name", "data-dir", "initial-cluster"];
+
+/// The YAML parser has no option to limit the nesting, and its time grows with the square of it.
+const BRACKETS_MAX: usize = 500;
 
 /// What the command line asks for.
 pub enum EtcdInvocation {
@@ -124,6 +126,10 @@ pub fn read(
         return Ok(EtcdInvocation::Serve(values));
     };
     let file = read_file(&path, notices)?;
+    // The file replaces etcd's flags and variables, so only raftkv's can name the data directory.
+    if file.0.is_empty() && image::data_dir(variables).is_none() {
+        return Err(empty_file_error(path.as_ref()));
+    }
     for value in values.iter() {
         if file.text(value.setting.name) == Some(&value.text) {
             continue;
@@ -249,9 +255,10 @@ fn read_file(path: &str, notices: &mut Vec<DeferredLogLine>) -> Result<Values, S
 /// Reads the first document of a file. Like etcd, it converts YAML to JSON, where the last of two
 /// equal keys counts.
 fn read_yaml(path: &str, notices: &mut Vec<DeferredLogLine>) -> Result<Yaml, String> {
-    let text = text::read_to_string(path.as_ref()).map_err(|error| {
-        format!("cannot read the configuration file {}: {error}", typed_path::shown(path.as_ref()).display())
-    })?;
+    let text = read_configuration_file(path.as_ref())?;
+    if text.matches(['[', '{']).count() > BRACKETS_MAX {
+        return Err(format!("{path} has more than {BRACKETS_MAX} opening brackets; check that it is the right file"));
+    }
     let invalid = |error| format!("{path} is not valid YAML: {error}");
     let mut documents = yaml_serde::Deserializer::from_str(&text).map(serde_json::Value::deserialize);
     let json = documents.next().transpose().map_err(invalid)?;
@@ -296,7 +303,7 @@ fn entries<'a>(mapping: &'a Yaml, place: &str) -> Result<Vec<(String, &'a Yaml)>
     let entries = match mapping {
         Yaml::Null => Some(Vec::new()),
         Yaml::Mapping(entries) => {
-            entries.iter().map(|(key, value)| Some((key.as_str()?.to_ascii_lowercase(), value))).collect()
+            entries.iter().map(|(key, value)| Some((excerpt(key.as_str()?).to_ascii_lowercase(), value))).collect()
         }
         _ => None,
     };
