@@ -14,12 +14,15 @@
 //! Another program may give an entry a `ttl`, as in a transaction's `put`.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::io::{self, BufRead};
 use std::time::Duration;
 
 use raftkv_client::{ListEntry, Range};
+use raftkv_config::excerpt;
+use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Serialize};
-use serde_json::{Deserializer, Value, json};
+use serde_json::{Deserializer, Map, Value, json};
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::{Contents, Scope};
@@ -113,8 +116,9 @@ pub fn read(input: impl BufRead, is_wanted: impl Fn(&[u8]) -> bool) -> io::Resul
     let mut digest = KeyDigest::default();
     let mut last_marker = None;
     for (json, number) in Deserializer::from_reader(input).into_iter().zip(1_u64..) {
-        let json: Result<Value, _> = json;
-        let has_key = json.as_ref().is_ok_and(|json| json.get("key").or(json.get("key_base64")).is_some());
+        let json: Result<Object, _> = json;
+        let has_key =
+            json.as_ref().is_ok_and(|json| json.fields.get("key").or(json.fields.get("key_base64")).is_some());
         let invalid = |why: String| {
             let hint = if number == 1 && !has_key { FORMATS_HINT } else { "" };
             io::Error::other(format!("entry {number} {why}{hint}"))
@@ -122,6 +126,7 @@ pub fn read(input: impl BufRead, is_wanted: impl Fn(&[u8]) -> bool) -> io::Resul
         let Line { entry, ttl, marker } = match json {
             Ok(json) => parse(json).map_err(invalid)?,
             Err(error) if error.is_io() => return Err(error.into()),
+            Err(error) if error.is_data() => return Err(invalid("is not a JSON object".to_owned())),
             Err(error) => return Err(invalid(format!("is not a complete JSON object: {error}"))),
         };
         digest.add(&entry.key);
@@ -143,13 +148,49 @@ pub fn read(input: impl BufRead, is_wanted: impl Fn(&[u8]) -> bool) -> io::Resul
     Ok(Contents { ttls, scope: digest.scope(last_marker), ..Contents::whole(entries, 0) })
 }
 
+/// A JSON object. Unlike a [`Value`], it notices a repeated field.
+#[derive(Default)]
+struct Object {
+    fields: Map<String, Value>,
+    repeated: Option<String>,
+}
+
+impl<'de> Deserialize<'de> for Object {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(Object::default())
+    }
+}
+
+impl<'de> Visitor<'de> for Object {
+    type Value = Self;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut fields: A) -> Result<Self, A::Error> {
+        while let Some((name, value)) = fields.next_entry::<String, Value>()? {
+            if self.fields.contains_key(&name) {
+                self.repeated = Some(name);
+            } else {
+                self.fields.insert(name, value);
+            }
+        }
+        Ok(self)
+    }
+}
+
 struct Line {
     entry: ListEntry,
     ttl: Option<Duration>,
     marker: Option<EndMarker>,
 }
 
-fn parse(json: Value) -> Result<Line, String> {
+fn parse(Object { fields, repeated }: Object) -> Result<Line, String> {
+    if let Some(name) = repeated {
+        return Err(format!("has the field {:?} twice; remove one of them", excerpt(&name)));
+    }
+    let json = Value::Object(fields);
     // Require both fields. Otherwise, importing a list of keys without values would overwrite each
     // value with an empty one.
     for field in ["key", "value"] {
@@ -159,12 +200,18 @@ fn parse(json: Value) -> Result<Line, String> {
             return Err(format!("needs either {field} or {field}_base64"));
         }
     }
+    if is_from_consul(&json) {
+        return Err("has the field \"flags\" of a Consul export, whose values are in base64; convert it with \
+                    `jq -c '{key, value_base64: .value}'`, or remove \"flags\" if the values are already decoded"
+            .to_owned());
+    }
     // A marker without all of its fields proves nothing, so the file counts as incomplete.
     let marker = EndMarker::deserialize(&json["export_end"]).ok();
     let mut fields = json.as_object().into_iter().flatten();
     if let Some((name, _)) = fields.find(|(name, value)| !value.is_null() && is_unsupported_setting(name)) {
         return Err(format!(
-            "has the field {name:?}, which would have no effect; remove it, or use \"ttl\" for an expiry"
+            "has the field {:?}, which would have no effect; remove it, or use \"ttl\" for an expiry",
+            excerpt(name)
         ));
     }
     // A line from `raftkv watch` would otherwise turn a deletion into an empty value.
@@ -172,12 +219,21 @@ fn parse(json: Value) -> Result<Line, String> {
         return Err("has the type \"delete\", but a line can only write a key; remove that line".to_owned());
     }
     let ttl = parse_ttl(&json["ttl"])?;
-    let mut entry = ListEntry::deserialize(json).map_err(|error| format!("is invalid: {error}"))?;
+    let mut entry: ListEntry = ListEntry::deserialize(json).map_err(|error| format!("is invalid: {error}"))?;
+    if entry.key.is_empty() {
+        return Err("has an empty key".to_owned());
+    }
     if ttl.is_some() {
         // The TTL replaces the lease of an exported key.
         entry.lease = 0;
     }
     Ok(Line { entry, ttl, marker })
+}
+
+/// Whether an entry looks like one from `consul kv export`, with a value that is still encoded.
+fn is_from_consul(json: &Value) -> bool {
+    let decode = || ListEntry::deserialize(json!({ "key": "", "value_base64": json["value"] }));
+    json["flags"].is_number() && decode().is_ok_and(|entry: ListEntry| !entry.value.is_empty())
 }
 
 fn is_unsupported_setting(field: &str) -> bool {
@@ -194,7 +250,9 @@ fn parse_ttl(json: &Value) -> Result<Option<Duration>, String> {
     }
     let ttl = json.as_str().and_then(raftkv_store::duration::parse);
     let ttl = ttl.filter(|ttl| (Duration::from_millis(1)..=TTL_MAX).contains(ttl));
-    ttl.map(Some).ok_or_else(|| format!("has the ttl {json}, but needs a duration like \"30s\" or \"2h\", up to 3660d"))
+    ttl.map(Some).ok_or_else(|| {
+        format!("has the ttl {}, but needs a duration like \"30s\" or \"2h\", up to 3660d", excerpt(&json.to_string()))
+    })
 }
 
 #[cfg(test)]
@@ -286,6 +344,9 @@ mod tests {
         assert_eq!(with(r#"{"key":"a","value":""}"#).unwrap().entries[1].value, b"\xff");
         let harmless = r#"{"key":"a","value":"","export_start":true,"settled":1,"expires":null,"ttl":null}"#;
         assert!(with(harmless).unwrap().ttls.is_empty());
+        for decoded in [r#"{"key":"a","flags":0,"value":"red"}"#, r#"{"key":"a","flags":0,"value_base64":"cmVk"}"#] {
+            assert_eq!(with(decoded).unwrap().entries[0].value, b"red");
+        }
         assert_eq!(read(&b"\n"[..], |_| true).unwrap_err().to_string(), "it is empty");
         for (second, why) in [
             (r#"{"key":"a"}"#, "entry 2 needs either value"),
@@ -302,7 +363,10 @@ mod tests {
             (r#"{"key":"a","value":"","encoding":"hex"}"#, "the field \"encoding\""),
             (r#"{"key":"a","value":"","type":"delete"}"#, "can only write a key"),
             (r#"{"key":"a","value":"","if_absent":true}"#, "the field \"if_absent\""),
-            ("[]", "entry 2 needs either key"),
+            ("[]", "entry 2 is not a JSON object"),
+            (r#"{"key":"a","value":"1","value":"2"}"#, "entry 2 has the field \"value\" twice"),
+            (r#"{"key":"a","flags":0,"value":"Ymx1ZQ=="}"#, "Consul export"),
+            (r#"{"key":"","value":"1"}"#, "entry 2 has an empty key"),
             (first, "the key \"b\" twice"),
         ] {
             assert!(with(second).unwrap_err().to_string().contains(why), "{second}");
