@@ -25,6 +25,9 @@ const REPLIES: &str = "
     SET new 1 NX GET            nil
     SET new 2 NX GET            1
     SET a 3 NX XX               error
+    SET a 3 NX NX               nil
+    SET a 3 NX EX 100 ex 200    nil
+    SET a 3 EX 100 PX 200       error
     SET a 3 EX 0                error
     SET a 3 EXAT 0              error
     SET a 3 EX 100 KEEPTTL      error
@@ -42,6 +45,13 @@ const REPLIES: &str = "
     GETEX t PERSIST             wxyz
     TTL t                       -1
     PERSIST t                   0
+    WATCH t                     OK
+    GETEX t PERSIST             wxyz
+    MULTI                       OK
+    GET t                       QUEUED
+    EXEC                        [wxyz]
+    GETEX none PERSIST          nil
+    EXPIRE t 50 XX XX           0
     EXPIRE t 50 XX              0
     EXPIRE t 50 NX              1
     EXPIRE t 60 NX              0

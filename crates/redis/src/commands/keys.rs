@@ -54,8 +54,10 @@ pub fn expire(arguments: &[Bytes], unit: TimeUnit) -> Parsed<'_> {
     let step = Step::new(vec![change], one_if_done).if_exists(key);
     Ok(match &arguments[3..] {
         [] => step,
-        [option] if is(option, "NX") => step.when(key, Relation::Equal, Operand::Lease(0)),
-        [option] if is(option, "XX") => step.when(key, Relation::Greater, Operand::Lease(0)),
+        options if options.iter().all(|option| is(option, "NX")) => step.when(key, Relation::Equal, Operand::Lease(0)),
+        options if options.iter().all(|option| is(option, "XX")) => {
+            step.when(key, Relation::Greater, Operand::Lease(0))
+        }
         _ => return Err(syntax_error()),
     })
 }

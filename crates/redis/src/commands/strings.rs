@@ -8,7 +8,7 @@
 //! `None` keeps the value. The store implements a TTL as a lease.
 
 use bytes::Bytes;
-use raftkv_store::{LeaseOption, Op, OpResult, TxnResult};
+use raftkv_store::{LeaseOption, Op, OpResult, Operand, Relation, TxnResult};
 
 use crate::resp::Frame;
 use crate::step::{
@@ -31,16 +31,21 @@ pub fn set(arguments: &[Bytes]) -> Parsed<'_> {
     let mut must_exist = None;
     let mut lease = None;
     let mut returns_previous = false;
+    let mut ttl_option = None;
     let mut options = arguments[3..].iter();
     while let Some(option) = options.next() {
+        // As in Redis, an option may be repeated, and its last value counts.
+        let mut is_only_ttl_option = || ttl_option.get_or_insert(option).eq_ignore_ascii_case(option);
         match TimeUnit::of_option(option) {
-            Some(unit) if lease.is_none() => {
+            Some(unit) if is_only_ttl_option() => {
                 lease = Some(unit.positive_lease(options.next().ok_or_else(syntax_error)?)?)
             }
-            None if is(option, "KEEPTTL") && lease.is_none() => lease = Some(LeaseOption::Keep { must_exist: false }),
+            None if is(option, "KEEPTTL") && is_only_ttl_option() => {
+                lease = Some(LeaseOption::Keep { must_exist: false })
+            }
             None if is(option, "GET") => returns_previous = true,
-            None if is(option, "NX") && must_exist.is_none() => must_exist = Some(false),
-            None if is(option, "XX") && must_exist.is_none() => must_exist = Some(true),
+            None if is(option, "NX") && must_exist != Some(true) => must_exist = Some(false),
+            None if is(option, "XX") && must_exist != Some(false) => must_exist = Some(true),
             _ => return Err(syntax_error()),
         }
     }
@@ -86,7 +91,12 @@ pub fn getex(arguments: &[Bytes]) -> Parsed<'_> {
     let key = &arguments[1];
     let lease = match &arguments[2..] {
         [] => return get(arguments),
-        [option] if is(option, "PERSIST") => LeaseOption::None,
+        [option] if is(option, "PERSIST") => {
+            // A key without a TTL is only read, so that a `WATCH` of it holds.
+            let mut step = Step::new(vec![put(key, None, LeaseOption::None, true)], first_value);
+            step.block.or_else.push(read(key));
+            return Ok(step.when(key, Relation::Greater, Operand::Lease(0)));
+        }
         [option, time] => TimeUnit::of_option(option).ok_or_else(syntax_error)?.positive_lease(time)?,
         _ => return Err(syntax_error()),
     };
