@@ -200,3 +200,20 @@ fn anonymous_is_rejected_before_a_large_body() {
     }
     assert!(Redis::connect(secured.redis_ports[0]).ask("*3\r\n$4\r\nAUTH\r\n$20000").starts_with("-NOAUTH"));
 }
+
+/// A member answers such a write from its own state, without the check that a log entry gets.
+#[test]
+fn redis_write_without_effect_needs_permission() {
+    let secured = start();
+    let root = secured.client(0, ROOT);
+    root.must("POST", "/v1/roles", r#"{"name":"reader"}"#);
+    root.must("POST", "/v1/roles/reader/permissions", r#"{"access":"read","prefix":""}"#);
+    root.must("PUT", "/v1/users/nobody/roles/reader", "");
+    root.must("PUT", "/v1/kv/held", "1");
+    let mut reader = secured.client(0, NOBODY).redis();
+    assert_eq!(reader.ask("EXISTS held"), ":1");
+    for command in ["SET held 2 NX", "SET missing 2 XX", "DEL missing", "EXPIRE missing 10", "PERSIST held"] {
+        let reply = reader.ask(command);
+        assert!(reply.starts_with("-NOPERM"), "{command}: {reply}");
+    }
+}
