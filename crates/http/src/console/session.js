@@ -107,8 +107,16 @@ export async function refreshSession() {
   } catch (error) {
     if (!(error instanceof api.ApiError)) throw error;
     // The user of a client certificate has been deleted. The banner reports all other failures.
-    if (error.status === 403) await api.logInAgain();
+    if (error.status === 403 || (await isLoginUnconfirmed(error))) await api.logInAgain();
   }
+}
+
+/**
+ * A member asks the leader before it rejects a login, so without a quorum it responds with a 503.
+ * Unlike an overloaded member, it still answers a request that has no login.
+ */
+async function isLoginUnconfirmed(error) {
+  return session.hasLogin && error.code === 'unavailable' && isAuthEnabled().catch(() => false);
 }
 
 function update({ user = null, is_root: isAdmin, permissions }) {

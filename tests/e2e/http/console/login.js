@@ -55,6 +55,7 @@ story(async ({ page, see, click, check }) => {
   await lacks('Make leader');
   await lacks('Download a backup');
 
+  const revokedSession = await page.evaluate(() => sessionStorage['raftkv.session']);
   await click('Log out');
   await logIn('admin', 'password');
   await see('Download a backup');
@@ -77,6 +78,14 @@ story(async ({ page, see, click, check }) => {
   await see('Your token was not revoked');
   await logIn('admin', 'wrong');
   await see('The user name or the password is wrong, as far as this member knows.');
+  await logIn('admin', 'password');
+  await see('The cluster has no quorum');
+
+  // A tab whose token has ended before the outage gets the form, too.
+  await page.evaluate((stored) => (sessionStorage['raftkv.session'] = stored), revokedSession);
+  await page.reload();
+  await see('Your login is no longer valid');
+  await see('It may have no quorum. You can still log in.');
   await logIn('admin', 'password');
   await see('The cluster has no quorum');
 }, /Failed to load resource/);
