@@ -67,6 +67,7 @@ story(async ({ page, see, click, check }) => {
   assert.equal(download.suggestedFilename(), 'limits.json');
 
   await click('Edit');
+  assert.equal(await page.getByLabel('Value').inputValue(), String(await request('GET', '/v1/kv/config/limits')));
   await click('Indent JSON');
   assert.equal(await page.getByLabel('Value').inputValue(), '{\n  "max": 20\n}');
   await page.getByLabel('Value').fill('{\n  "max": 30,\n}');
