@@ -23,7 +23,7 @@ const NEW_REPLICA: &str = "+slave";
 /// StackExchange.Redis subscribes to this channel on every server, also on a Sentinel.
 const DOTNET_CHANNEL: &[u8] = b"__Booksleeve_MasterChanged";
 
-/// Sentinel's events. The name of a channel is `+` or `-`, and one of these. Some clients omit the sign.
+/// Sentinel's events. The name of a channel is `+` or `-`, and one of these.
 const EVENTS: &str = "switch-master sdown odown tilt slave replica sentinel dup-sentinel reset-master reboot monitor \
     set new-epoch try-failover vote-for-leader elected-leader selected-slave promoted-slave convert-to-slave \
     role-change config-update-from fix-slave-config failover-detected failover-end failover-end-for-timeout \
@@ -51,8 +51,10 @@ impl SubscriptionKind {
     }
 
     fn is_for_sentinel(self, name: &[u8]) -> bool {
-        let mut channels = EVENTS.split(' ').flat_map(|event| ["+", "-", ""].map(|sign| format!("{sign}{event}")));
-        name == DOTNET_CHANNEL || channels.any(|channel| self.matches(name, channel.as_bytes()))
+        let mut channels = EVENTS.split(' ').flat_map(|event| ["+", "-"].map(|sign| format!("{sign}{event}")));
+        // Some clients omit the sign. But `monitor` or `config*` is more likely an application's own name.
+        let lacks_sign = EVENTS.split(' ').any(|event| event.contains('-') && event.as_bytes() == name);
+        name == DOTNET_CHANNEL || lacks_sign || channels.any(|channel| self.matches(name, channel.as_bytes()))
     }
 
     /// Returns the reply for one name. `count` is the number of subscriptions afterwards.

@@ -134,7 +134,9 @@ fn dotnet_commands_work_through_a_failover() {
 #[test]
 fn only_sentinel_clients_can_subscribe() {
     let (_cluster, ports) = start(1);
-    for command in ["SUBSCRIBE news", "PSUBSCRIBE news.*", "PUBLISH +sdown a"] {
+    for command in
+        ["SUBSCRIBE news", "SUBSCRIBE monitor", "PSUBSCRIBE news.*", "PSUBSCRIBE config*", "PUBLISH +sdown a"]
+    {
         let reply = ask(ports[0], command);
         assert!(reply.starts_with("-UNSUPPORTED") && reply.contains("channels"), "{command}: {reply}");
     }
