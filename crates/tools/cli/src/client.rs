@@ -135,8 +135,8 @@ impl<R: ClientCommand> RemoteCommand<R> {
     }
 }
 
-/// Waits for the next update. A watch may outlive its secret or its certificates, so it reads their
-/// files again after a failed handshake. A second failure in a row is final.
+/// Waits for the next update. A watch may outlive its secret, its certificates or its password, so it
+/// reads their files again if they are rejected. A second failure in a row is final.
 pub async fn next_update(watch: &mut Watch, client: &Client, security: Option<&Security>) -> Result<Update> {
     loop {
         match (watch.next().await, security) {
@@ -144,16 +144,29 @@ pub async fn next_update(watch: &mut Watch, client: &Client, security: Option<&S
                 warn(format_args!("{error}; reloading the secret and the certificates"));
                 watch.reconnect(&reload(client, security)?).await?;
             }
+            (Err(error), Some(security))
+                if error.code() == Some("unauthenticated") && security.has_password_file()? =>
+            {
+                warn(format_args!("{error}; reloading the password"));
+                watch.reconnect(&reload(client, security)?).await?;
+            }
             (update, _) => return Ok(update?),
         }
     }
 }
 
-/// Returns a client like `old`, with the current contents of the secret and certificate files.
+/// Returns a client like `old`, with the current contents of the secret, certificate and password
+/// files.
 pub fn reload(old: &Client, security: &Security) -> Result<Client> {
-    let mut client = Client::with_tls(&old.endpoints().join(","), &security.tls_settings()?)?;
-    if let Some(credentials) = old.current_credentials() {
-        client = client.credentials(credentials.clone());
+    let endpoints = old.endpoints().join(",");
+    let mut client = match old.tls() {
+        Some(_) => Client::with_tls(&endpoints, &security.tls_settings()?)?,
+        None => Client::new(&endpoints)?,
+    };
+    let credentials =
+        if security.has_password_file()? { security.credentials()? } else { old.current_credentials().cloned() };
+    if let Some(credentials) = credentials {
+        client = client.credentials(credentials);
     }
     Ok(report_retries(client.timeout(old.current_timeout())))
 }

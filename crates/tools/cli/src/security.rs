@@ -127,7 +127,11 @@ impl Security {
         if self.login.is_some() { Ok(self.login.clone()) } else { self.variable(USER_VARIABLE) }
     }
 
-    fn credentials(&self) -> Result<Option<Credentials>> {
+    pub fn has_password_file(&self) -> Result<bool> {
+        Ok(self.file(&self.password_file, PASSWORD_FILE_VARIABLE)?.is_some())
+    }
+
+    pub fn credentials(&self) -> Result<Option<Credentials>> {
         let file = self.file(&self.password_file, PASSWORD_FILE_VARIABLE)?;
         let Some(user) = self.user()? else {
             if file.is_some() {
