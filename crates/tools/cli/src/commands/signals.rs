@@ -4,12 +4,15 @@ use std::io;
 use std::process::Command;
 
 use raftkv_process::Signals;
-use tokio::signal::unix::SignalKind;
+use tokio::signal::unix::{SignalKind, signal};
 
 use crate::error::{CommandError, Result};
 
 /// Listens for the signals that this process passes on to the command.
 pub fn forwarded_signals() -> io::Result<Signals> {
+    // If the parent has ignored SIGCHLD, the kernel discards all exit codes. A handler ends that, and
+    // tokio never removes one.
+    drop(signal(SignalKind::child())?);
     // Under nohup, SIGHUP is ignored, and the command must inherit that. Installing a handler would
     // undo it. To find out whether SIGHUP is ignored, start a shell that sends the signal to
     // itself, and see whether the shell survives.
