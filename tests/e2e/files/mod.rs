@@ -1,19 +1,29 @@
 //! Tests `import --files`, `export --files` and `watch --files`.
 
+mod check;
 mod checkout;
+mod crashes;
+mod neighbors;
 mod nginx;
+mod once;
+mod process;
+mod programs;
 mod push;
 mod watch;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::SystemTime;
 
 use crate::harness::{Cluster, KillOnDrop, Node, block_on, raftkv, wait_for_or};
 use crate::shell::Shell;
 
 const PUSH: &str = "import --files site --prefix web/ --delete --yes";
+const WATCH: &str = "watch web/ --prefix --files config";
+const ONCE: &str = "watch web/ --prefix --files config --once";
 
 /// The content of each file, by its relative path.
 type Files = BTreeMap<PathBuf, Vec<u8>>;
@@ -30,19 +40,46 @@ fn write_files(root: &Path, files: &Files) {
     }
 }
 
-/// Resolves a directory once, and reads its files. Returns `None` if the directory is missing.
+/// Resolves a directory once, and reads its files except for the watcher's state. Returns `None` if
+/// the directory is missing, or a file vanishes meanwhile.
 fn read_files(directory: &Path) -> Option<Files> {
     let root = fs::canonicalize(directory).ok()?;
     let mut files = Files::new();
     let mut unread = vec![root.clone()];
     while let Some(path) = unread.pop() {
-        if path.is_dir() {
-            unread.extend(fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()));
-        } else {
-            files.insert(path.strip_prefix(&root).unwrap().to_owned(), fs::read(path).unwrap());
+        if !path.is_dir() {
+            files.insert(path.strip_prefix(&root).unwrap().to_owned(), fs::read(path).ok()?);
+        } else if path != root.join(".raftkv") {
+            unread.extend(fs::read_dir(path).ok()?.flatten().map(|entry| entry.path()));
         }
     }
     Some(files)
+}
+
+/// Returns the sorted names in a directory.
+fn names_in(directory: &Path) -> Vec<String> {
+    let entries = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    let mut names = Vec::from_iter(entries);
+    names.sort();
+    names
+}
+
+fn mode_of(path: &Path) -> u32 {
+    fs::metadata(path).unwrap().permissions().mode() & 0o777
+}
+
+/// Returns a file's inode and its modification time.
+fn identity(path: &Path) -> (u64, SystemTime) {
+    let metadata = fs::metadata(path).unwrap();
+    (metadata.ino(), metadata.modified().unwrap())
+}
+
+/// Runs `watch --once` on the directory `config` with `launcher`, which starts `raftkv` with the
+/// arguments that are added to it. Returns the exit code and stderr.
+fn run_once(cluster: &Cluster, mut launcher: Command, arguments: &[&str]) -> (Option<i32>, String) {
+    launcher.args(ONCE.split(' ')).args(arguments).env("RAFTKV_ENDPOINTS", cluster.nodes[0].endpoint());
+    let output = launcher.current_dir(cluster.root.path()).output().unwrap();
+    (output.status.code(), String::from_utf8(output.stderr).unwrap())
 }
 
 /// Makes the directory `site` have exactly these files, and pushes it.

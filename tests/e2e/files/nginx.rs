@@ -1,4 +1,4 @@
-//! Tests the claim of `docs/config-files.md` with a real Git repository and a real nginx.
+//! Tests the claims of `docs/config-files.md` with a real Git repository and a real nginx.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,9 +14,18 @@ use crate::requirements::require_program;
 const PUSHES: usize = 200;
 
 /// The script from the page, with paths in the test's directory.
-const RELOAD: &str = r#"echo "include $(realpath config)/*.conf;" > current.new
+const RELOAD: &str = r#"set -e
+    copy=$(mktemp -d copy.XXXXXX)
+    cp -a config/. "$copy"
+    rm -r "$copy/.raftkv"
+    ln -sfn "$copy" next
+    mv -T next current
+    echo "include $PWD/$copy/*.conf;" > current.new
     mv current.new current.conf
+    echo "$copy" >> copies
     nginx -p "$PWD" -e nginx.log -c nginx.conf -s reload"#;
+
+const NGINX: &str = r#"nginx -p "$PWD" -e nginx.log -c nginx.conf"#;
 
 /// An nginx that responds with the two numbers from its configuration files.
 struct Nginx {
@@ -25,14 +34,14 @@ struct Nginx {
 }
 
 impl Nginx {
-    fn start(shell: &Shell) -> Self {
+    fn start(shell: &Shell, current: &str) -> Self {
         let port = free_port();
         let temporary =
             ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|name| format!("{name}_temp_path tmp;"));
         let server = format!("server {{ listen 127.0.0.1:{port}; include current.conf; return 200 \"$a $b\"; }}");
         let http = format!("http {{ access_log off; {} {server} }}", temporary.concat());
         shell.write("nginx.conf", &format!("daemon off; pid nginx.pid; events {{}} {http}"));
-        shell.write("current.conf", "set $a 0; set $b 0;");
+        shell.write("current.conf", current);
         let mut nginx = command("nginx");
         nginx.arg("-p").arg(&shell.dir).args(["-e", "nginx.log", "-c", "nginx.conf"]);
         let nginx = Nginx { process: KillOnDrop(nginx.spawn().unwrap()), port };
@@ -90,6 +99,33 @@ fn check_until(stop: &AtomicBool, directory: &Path, nginx: &Nginx) -> BTreeSet<S
 }
 
 #[test]
+fn nginx_survives_its_restart_after_a_typo() {
+    if !require_program("nginx") {
+        return;
+    }
+    let cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster);
+    let include = "include config/*.conf;";
+    let wait_served =
+        |nginx: &Nginx, number: &str| wait_for(number, || nginx.numbers().filter(|(a, b)| a == number && b == number));
+    push(&shell, &[("a.conf", "set $a 1; set $b 1;")]);
+    shell.must_run(ONCE);
+    let nginx = Nginx::start(&shell, include);
+    let (check, reload) = (format!("{NGINX} -t"), format!("{NGINX} -s reload"));
+    let watcher = Watcher::start(&cluster, &["--check", &check, "--", "sh", "-c", &reload]);
+    push(&shell, &[("a.conf", "set $a 2;"), ("b.conf", "set $b 2;")]);
+    wait_served(&nginx, "2");
+
+    push(&shell, &[("a.conf", "set $a 3;"), ("typo.conf", "ste $b 3;")]);
+    watcher.wait_logged("has rejected revision 4");
+    drop(nginx);
+    let nginx = Nginx::start(&shell, include);
+    wait_served(&nginx, "2");
+    push(&shell, &[("a.conf", "set $a 4;"), ("typo.conf", "set $b 4;")]);
+    wait_served(&nginx, "4");
+}
+
+#[test]
 #[ignore = "slow"]
 fn pushes_never_mix_despite_kills() {
     if !require_program("git") || !require_program("nginx") {
@@ -103,14 +139,14 @@ fn pushes_never_mix_despite_kills() {
         stdout_of(git.args(["-c", "user.name=ci", "-c", "user.email=ci@example.com"]).args(arguments.split(' ')));
     };
     git("init site");
-    let nginx = Nginx::start(&shell);
-    let arguments = ["--keep-replaced", "1h", "--", "sh", "-c", RELOAD];
+    let nginx = Nginx::start(&shell, "set $a 0; set $b 0;");
+    let arguments = ["--", "sh", "-c", RELOAD];
     let mut watcher = Watcher::start(&cluster, &arguments);
 
     let stop = AtomicBool::new(false);
     let served = thread::scope(|scope| {
         let stopper = StopOnDrop(&stop);
-        let checker = scope.spawn(|| check_until(&stop, &shell.dir.join("config"), &nginx));
+        let checker = scope.spawn(|| check_until(&stop, &shell.dir.join("current"), &nginx));
         for number in 1..=PUSHES {
             write_files(&shell.dir.join("site"), &tree(number));
             git("-C site add .");
@@ -134,8 +170,8 @@ fn pushes_never_mix_despite_kills() {
     });
 
     // No copy has expired, so this also checks those that the reader has missed.
-    let copies = fs::read_dir(shell.dir.join(".config.raftkv")).unwrap().map(|entry| entry.unwrap().path());
-    let published = copies.filter(|copy| !copy.ends_with("staging")).map(|copy| read_files(&copy.join("files")));
+    let copies = shell.read("copies");
+    let published = copies.lines().map(|copy| read_files(&shell.dir.join(copy)));
     let copied = BTreeSet::from_iter(
         published.map(|copy| copy.unwrap()).filter(|copy| !copy.is_empty()).map(|copy| push_of(&copy)),
     );

@@ -243,8 +243,8 @@ fn export_skips_unusable_keys_and_exits_1() {
     let empty = shell.dir.join("empty");
     fs::create_dir(&empty).unwrap();
     let mut export = raftkv(&["export", "web/", "--prefix", "--files", ".", "--endpoints", &node.endpoint()]);
-    let errors = String::from_utf8(export.current_dir(&empty).output().unwrap().stderr).unwrap();
-    assert!(errors.contains("working directory cannot be replaced"), "{errors}");
+    assert_eq!(export.current_dir(&empty).output().unwrap().status.code(), Some(1));
+    assert_eq!(names_in(&empty), ["a"]);
     shell.must_fail("export web/ --files other", 2, &["--prefix"]);
 }
 

@@ -1,36 +1,23 @@
 //! Tests `watch --files`.
 
-use std::os::unix::fs::{MetadataExt, chown, symlink};
-
-use rustix::process::{Signal, geteuid};
+use rustix::process::Signal;
 
 use super::*;
-use crate::harness::{binary, command, copy_dir, wait_for};
-use crate::requirements::{require, require_strace};
-
-const WATCH: &str = "watch web/ --prefix --files config";
-
-fn copies(shell: &Shell) -> usize {
-    fs::read_dir(shell.dir.join(".config.raftkv")).unwrap().count()
-}
-
-/// Checks that a watcher does not start. A watcher that does start never exits, so this first waits
-/// for the message, which has a deadline.
-fn must_refuse(cluster: &Cluster, shell: &Shell, why: &str) {
-    Watcher::start(cluster, &[]).wait_logged(why);
-    shell.must_fail(WATCH, 3, &[why]);
-}
+use crate::harness::{binary, command, copy_dir};
+use crate::requirements::require_mount_namespace;
 
 #[test]
 fn directory_catches_up_after_restart_and_outage() {
     let mut cluster = Cluster::start(1);
     let shell = Shell::new(&cluster);
     push(&shell, &[("a", "1"), ("d/gone", "1")]);
-    fs::create_dir(shell.dir.join("config")).unwrap();
     let watcher = Watcher::start(&cluster, &[]);
     watcher.wait_files(&[("a", "1"), ("d/gone", "1")]);
-    let mode = |path: &str| fs::metadata(shell.dir.join(path)).unwrap().mode() & 0o777;
+    let mode = |path: &str| mode_of(&shell.dir.join(path));
     assert_eq!(["config", "config/d", "config/a"].map(mode), [0o700, 0o700, 0o600]);
+    watcher.wait_logged("has 2 files");
+    assert_eq!(mode("config/.raftkv"), 0o700);
+    let unchanged = identity(&shell.dir.join("config/a"));
     drop(watcher);
 
     push(&shell, &[("a", "1"), ("d/new", "2")]);
@@ -38,19 +25,68 @@ fn directory_catches_up_after_restart_and_outage() {
     cluster.nodes[0].kill();
     let mut strict_umask = command("sh");
     strict_umask.args(["-c", "umask 077 && exec \"$0\" \"$@\"", &binary()]);
-    let watcher = Watcher::launch(&cluster, strict_umask, &["--mode", "640", "--keep-replaced", "1s"]);
+    let watcher = Watcher::launch(&cluster, strict_umask, &["--mode", "640"]);
     watcher.wait_logged("retrying");
     watcher.wait_files(&[("a", "1"), ("d/gone", "1")]);
 
     cluster.start_all();
-    wait_for("the new file", || shell.dir.join("config/d/new").exists().then_some(()));
+    watcher.wait_logged("has 2 files");
     watcher.wait_files(&[("a", "1"), ("d/new", "2")]);
     assert_eq!(["config", "config/d", "config/a"].map(mode), [0o750, 0o750, 0o640]);
-    wait_for("the deletion of the replaced copy", || (copies(&shell) == 1).then_some(()));
+    // A Traefik of this group must be able to list every directory.
+    assert_eq!(mode("config/.raftkv"), 0o740);
+    assert_eq!(identity(&shell.dir.join("config/a")), unchanged);
+    assert_eq!(names_in(&shell.dir.join("config/.raftkv")), ["manifest"]);
+    assert!(!watcher.log().contains("warning"), "{}", watcher.log());
 }
 
 #[test]
-fn watcher_recovers_from_deleted_copies() {
+fn executable_bit_follows_the_reserved_keys() {
+    let cluster = Cluster::start(1);
+    let (shell, node) = (Shell::new(&cluster), &cluster.nodes[0]);
+    push(&shell, &[("a", "1"), ("b", "1"), ("d/c", "1")]);
+    let modes = |root: &str| ["a", "b", "d/c"].map(|path| mode_of(&shell.dir.join(root).join(path)));
+    put(node, "web/.raftkv/executables", "a\0gone\0../site/a\0");
+    put(node, "web/d/.raftkv/executables", "c\0");
+    shell.must_run(&format!("{ONCE} --mode 640"));
+    assert_eq!(modes("config"), [0o750, 0o640, 0o750]);
+    shell.must_run("export web/ --prefix --files out --mode 604");
+    assert_eq!(modes("out"), [0o705, 0o604, 0o705]);
+
+    put(node, "web/.raftkv/executables", "b\0");
+    shell.must_fail(&format!("{ONCE} --mode 640 --check false"), 6, &["rejected"]);
+    assert_eq!(modes("config"), [0o750, 0o640, 0o750]);
+    shell.must_run(&format!("{ONCE} --mode 640"));
+    assert_eq!(modes("config"), [0o640, 0o750, 0o750]);
+    shell.must_run(&format!("{ONCE} --mode 700"));
+    assert_eq!(modes("config"), [0o700; 3]);
+}
+
+#[test]
+fn full_disk_leaves_the_directory_as_it_was() {
+    let Some(mut unshare) = require_mount_namespace() else { return };
+    let cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster);
+    push(&shell, &[("a", "1"), ("gone", "1")]);
+    unshare.args(["sh", "-c", "mkdir config && mount -t tmpfs -o size=256k tmpfs config && exec \"$0\" \"$@\""]);
+    unshare.arg(binary());
+    let mut watcher = Watcher::launch(&cluster, unshare, &[]);
+    watcher.directory = PathBuf::from(format!("/proc/{}/cwd/config", watcher.process.0.id()));
+    watcher.wait_logged("has 2 files");
+
+    let large = "x".repeat(150_000);
+    push(&shell, &[("a", "2"), ("b", &large), ("line\nbreak", &large)]);
+    watcher.wait_logged(r"line\nbreak: No space left");
+    assert_eq!(names_in(&watcher.directory), [".raftkv", "a", "gone"]);
+    assert_eq!(fs::read(watcher.directory.join("a")).unwrap(), b"1");
+
+    // This fits only if the failed update has freed its space.
+    push(&shell, &[("a", "3"), ("b", &large), ("c", "3")]);
+    watcher.wait_logged("has 3 files");
+}
+
+#[test]
+fn watcher_recovers_from_a_deleted_directory() {
     let cluster = Cluster::start(1);
     let shell = Shell::new(&cluster);
     let watcher = Watcher::start(&cluster, &[]);
@@ -58,9 +94,14 @@ fn watcher_recovers_from_deleted_copies() {
     push(&shell, &[("a", "1"), ("b", "1")]);
     watcher.wait_logged("has 2 files");
 
-    fs::remove_dir_all(shell.dir.join(".config.raftkv")).unwrap();
-    push(&shell, &[("a", "2"), ("b", "1")]);
-    watcher.wait_files(&[("a", "2"), ("b", "1")]);
+    fs::remove_dir_all(shell.dir.join("config/.raftkv")).unwrap();
+    push(&shell, &[("a", "2")]);
+    watcher.wait_logged("has 1 file");
+    watcher.wait_files(&[("a", "2")]);
+
+    fs::remove_dir_all(shell.dir.join("config")).unwrap();
+    push(&shell, &[("a", "2"), ("b", "3")]);
+    watcher.wait_files(&[("a", "2"), ("b", "3")]);
     shell.must_fail(WATCH, 3, &["another `raftkv watch`"]);
 }
 
@@ -71,20 +112,20 @@ fn unusable_keys_do_not_stop_the_other_files() {
     push(&shell, &[("a", "1"), ("d/f", "1")]);
     let watcher = Watcher::start(&cluster, &[]);
     watcher.wait_files(&[("a", "1"), ("d/f", "1")]);
-    let first_copy = fs::canonicalize(&watcher.directory).unwrap();
 
-    for name in ["a/b", "d"].map(str::to_owned).into_iter().chain(unusable_names(&shell)) {
+    for name in ["a/b", "d", ".raftkv/manifest"].map(str::to_owned).into_iter().chain(unusable_names(&shell)) {
         put(node, format!("web/{name}"), "new");
     }
     put(node, "web/a", "2");
     watcher.wait_files(&[("a", "2"), ("d/f", "1")]);
-    assert_eq!(watcher.log().matches("skipping the key").count(), 15, "{}", watcher.log());
-    assert_eq!(read_files(&first_copy).unwrap(), files(&[("a", "1"), ("d/f", "1")]));
-    let everything = read_files(&shell.dir.join(".config.raftkv")).unwrap();
-    assert!(!everything.values().any(|content| content == b"new") && copies(&shell) == 2);
+    watcher.wait_logged(&format!("of revision {}", revision(node)));
+    assert_eq!(watcher.log().matches("skipping the key").count(), 16, "{}", watcher.log());
+    assert!(!shell.dir.join("escaped").exists() && !shell.dir.join("out").exists());
 
     shell.must_run("del web/a");
     watcher.wait_files(&[("a/b", "new"), ("d/f", "1")]);
+    shell.must_run("del web/d/f");
+    watcher.wait_files(&[("a/b", "new"), ("d", "new")]);
 }
 
 #[test]
@@ -128,7 +169,7 @@ fn files_stay_while_another_cluster_is_empty() {
     let shell = Shell::new(&cluster);
     push(&shell, &[("a", "1")]);
     let mut watcher = Watcher::start(&cluster, &[]);
-    watcher.wait_files(&[("a", "1")]);
+    watcher.wait_logged("has 1 file");
 
     cluster.nodes[0].wipe();
     cluster.start_all();
@@ -180,98 +221,4 @@ fn watcher_leaves_a_hung_member() {
     watcher.wait_files(&[("a", "2")]);
     // Without its probes, the watcher would wait for 25 s of silence.
     assert!(stopped.elapsed().as_secs() < 20, "{:?}", stopped.elapsed());
-}
-
-#[test]
-fn watcher_never_touches_the_files_of_others() {
-    let cluster = Cluster::start(1);
-    let (shell, node) = (Shell::new(&cluster), &cluster.nodes[0]);
-    let config = shell.dir.join("config");
-    push(&shell, &[("a", "1"), ("b", "1")]);
-
-    write_files(&config, &files(&[("mine", "1")]));
-    must_refuse(&cluster, &shell, "has not created");
-    fs::rename(&config, shell.dir.join("moved")).unwrap();
-    symlink("moved", &config).unwrap();
-    must_refuse(&cluster, &shell, "has not created");
-    assert_eq!(read_files(&config).unwrap(), files(&[("mine", "1")]));
-    fs::remove_file(&config).unwrap();
-
-    let watcher = Watcher::start(&cluster, &["--keep-replaced", "1s"]);
-    watcher.wait_files(&[("a", "1"), ("b", "1")]);
-    shell.must_fail(WATCH, 3, &["another `raftkv watch`"]);
-
-    let edited_copy = fs::canonicalize(&config).unwrap();
-    let edits = files(&[("b", "edited"), ("mine", "1")]);
-    write_files(&config, &edits);
-    put(node, "web/a", "2");
-    watcher.wait_logged("another program has written b, mine;");
-    watcher.wait_files(&[("a", "2"), ("b", "1")]);
-    assert_eq!(read_files(&edited_copy).unwrap(), edits);
-
-    drop(watcher);
-    write_files(&config, &files(&[("mine", "1")]));
-    must_refuse(&cluster, &shell, "the file mine");
-}
-
-/// The watcher deletes its unfinished copy, which it must not look for in another program's directory.
-#[test]
-fn watcher_refuses_a_link_in_place_of_its_copies() {
-    let cluster = Cluster::start(1);
-    let shell = Shell::new(&cluster);
-    push(&shell, &[("a", "1")]);
-    let theirs = files(&[("staging/draft", "1")]);
-    write_files(&shell.dir.join("theirs"), &theirs);
-    symlink("theirs", shell.dir.join(".config.raftkv")).unwrap();
-    let watcher = Watcher::start(&cluster, &[]);
-    watcher.wait_logged("is not a directory that this user owns");
-    assert_eq!(read_files(&shell.dir.join("theirs")).unwrap(), theirs);
-}
-
-/// The owner of that directory could swap the files that the service reads.
-#[test]
-fn watcher_refuses_the_copies_of_another_user() {
-    if !require("root", geteuid().is_root()) {
-        return;
-    }
-    let cluster = Cluster::start(1);
-    let shell = Shell::new(&cluster);
-    push(&shell, &[("a", "1")]);
-    let theirs = shell.dir.join(".config.raftkv");
-    fs::create_dir(&theirs).unwrap();
-    chown(&theirs, Some(1000), None).unwrap();
-    must_refuse(&cluster, &shell, "is not a directory that this user owns");
-    assert_eq!(copies(&shell), 0);
-}
-
-/// After a power cut, a file has its content only if it was synced, and its name only if its
-/// directory was synced.
-#[test]
-fn copy_is_durable_before_the_link_leads_to_it() {
-    if !require_strace() {
-        return;
-    }
-    let cluster = Cluster::start(1);
-    let shell = Shell::new(&cluster);
-    push(&shell, &[("d/changed", "1"), ("e/same", "1")]);
-    let mut strace = command("strace");
-    strace.args(["-D", "-f", "-y", "-o", "trace", "-e", "signal=none", "-e", "trace=/^(fsync|rename.*)$", &binary()]);
-    let mut watcher = Watcher::launch(&cluster, strace, &[]);
-    watcher.wait_logged("of revision 2");
-    let inode = || fs::metadata(shell.dir.join("config/e/same")).unwrap().ino();
-    let first_inode = inode();
-    put(&cluster.nodes[0], "web/d/changed", "2");
-    watcher.wait_logged("of revision 3");
-    watcher.process.0.kill().unwrap();
-    assert_eq!(inode(), first_inode);
-
-    let root = fs::canonicalize(&shell.dir).unwrap().display().to_string();
-    let step = |line: &str| match line.split_once("fsync(") {
-        Some((_, call)) => Some(call.split(['<', '>']).nth(1)?.replace(&root, "").replace("/.config.raftkv", "copies")),
-        None => line.contains(" rename").then(|| if line.contains("/link\"") { "SWAP" } else { "RENAME" }.to_owned()),
-    };
-    let steps = Vec::from_iter(shell.read("trace").lines().filter_map(step)).join(" ").replace("copies/staging/", "");
-    let publish = "manifest copies/staging RENAME copies SWAP ";
-    let first = "files files/d files/d/changed files/e files/e/same";
-    assert_eq!(steps, format!("{first} {publish} files files/d files/d/changed files/e {publish}"));
 }

@@ -12,6 +12,7 @@ pub const USAGE: u8 = 2;
 const NOT_APPLIED: u8 = 3;
 const UNKNOWN: u8 = 4;
 const LOCK_LOST: u8 = 5;
+const STALE: u8 = 6;
 
 pub const CLIENT_EXIT_CODES: &str = "\
 Exit codes:
@@ -46,6 +47,9 @@ pub enum CommandError {
     Reported(u8),
     #[error("the lock was lost while the command ran: {0}")]
     LockLost(Error),
+    /// The directory of `watch --once` has a whole revision, but maybe not the current one.
+    #[error("{0}")]
+    Stale(String),
     #[error("the check has failed: {}", .0.join("; "))]
     Unhealthy(Vec<String>),
     /// A file or an S3 object cannot be accessed. Nothing was changed in the cluster.
@@ -92,6 +96,7 @@ impl CommandError {
             CommandError::Reported(code) => *code,
             CommandError::Unreachable { cause, .. } => cause.exit_code(),
             CommandError::LockLost(_) => LOCK_LOST,
+            CommandError::Stale(_) => STALE,
             CommandError::Client(Error::NotFound(_) | Error::Condition(_))
             | CommandError::Unhealthy(_)
             | CommandError::Failed(_) => FAILED,

@@ -5,11 +5,13 @@ use std::io::{self, PipeWriter, Write};
 use std::os::fd::AsFd;
 use std::os::unix::process::CommandExt;
 use std::process::{self, Child, Command};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use raftkv_process::Watchdog;
 use rustix::io::retry_on_intr;
-use rustix::process::{Pid, Signal, WaitOptions, kill_process_group, test_kill_process_group, waitpid};
+use rustix::process::{Pid, Signal, WaitOptions, kill_process_group, test_kill_process_group, wait, waitpid};
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
@@ -20,6 +22,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// A shell script that reads the ID of a process group, and kills the group when stdin ends. This
 /// process holds the other end of stdin, so the group dies even if this process gets SIGKILL.
 const WATCHDOG: &str = "read group && { read _; kill -s KILL -- \"-$group\"; }";
+
+/// Set while [`ProcessGroup::wait_and_release`] needs the exit code of a child.
+static IS_WAITING: AtomicBool = AtomicBool::new(false);
 
 /// A command with its descendants. They are killed when this is dropped, or when this process dies.
 pub struct ProcessGroup {
@@ -67,10 +72,13 @@ impl ProcessGroup {
     /// the wait finds it. The remaining processes live on, because the command may have started a
     /// background service.
     pub async fn wait_and_release(self, running: &mut Option<Self>) -> io::Result<u8> {
+        IS_WAITING.store(true, Ordering::Relaxed);
         let code = running.insert(self).wait().await;
         if let Some(group) = running.take() {
             group.release();
         }
+        IS_WAITING.store(false, Ordering::Relaxed);
+        reap_exited();
         code
     }
 
@@ -93,6 +101,27 @@ impl ProcessGroup {
         // All processes may have exited.
         kill_process_group(self.id, signal).and_then(|()| kill_process_group(self.id, Signal::CONT)).ok();
     }
+}
+
+/// Reaps the orphans that this process inherits as PID 1 of a container. Returns only an error.
+///
+/// The task that polls this must run all commands, and call [`ProcessGroup::wait_and_release`] right
+/// after each spawn.
+pub async fn reap_orphans() -> io::Error {
+    let mut exits = match signal(SignalKind::child()) {
+        Ok(exits) => exits,
+        Err(error) => return error,
+    };
+    loop {
+        exits.recv().await;
+        if !IS_WAITING.load(Ordering::Relaxed) {
+            reap_exited();
+        }
+    }
+}
+
+fn reap_exited() {
+    while let Ok(Some(_)) = wait(WaitOptions::NOHANG) {}
 }
 
 /// Makes the child write its process ID to the watchdog's `pipe` before it executes the command.

@@ -1,6 +1,7 @@
 //! `raftkv export`.
 
 use std::fs;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
@@ -11,11 +12,13 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::export_etcd::EtcdExport;
+use super::files_output::{ModeFlag, print_notices};
 use super::private_output::make_stdout_private;
 use super::signals::until_signal;
 use super::{ClientCommand, CommandError, OutputFormat, Printer, Result};
-use crate::files::names::{Tree, warn_skipped};
-use crate::files::write::Mode;
+use crate::files::adopt::is_ignored;
+use crate::files::mirror::{Counts, Mirror, Origin, Outcome, Snapshot};
+use crate::files::mode::Mode;
 use crate::files::{self, Keys, Value};
 use crate::keys::KeySelection;
 use crate::source;
@@ -52,14 +55,14 @@ pub struct Export {
     #[arg(long, value_name = "FORMAT", default_value = "json")]
     format: ExportFormat,
 
-    /// Create this directory, with a file for each key under the prefix
+    /// Write a file for each key under the prefix into this new or empty directory
     ///
     /// A key whose name cannot be a path is skipped, and the exit code is 1.
     #[arg(long, value_name = "DIR", conflicts_with_all = ["format", "EtcdExport"])]
     files: Option<PathBuf>,
 
     #[command(flatten)]
-    mode: Mode,
+    mode: ModeFlag,
 
     #[command(flatten)]
     etcd: EtcdExport,
@@ -105,9 +108,10 @@ impl Export {
     async fn write_files(&self, client: &Client, ranges: &[Range], directory: &Path, out: &mut Printer) -> Result<()> {
         let prefix = files::prefix(ranges)?;
         let name = directory.display();
-        let is_empty = fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_none());
-        if directory.is_symlink() || (directory.exists() && !is_empty) {
-            return Err(CommandError::File(format!("{name} exists; choose a new directory")));
+        let has_content =
+            |entries: fs::ReadDir| entries.flatten().any(|entry| !is_ignored(entry.file_name().as_bytes()));
+        if fs::read_dir(directory).is_ok_and(has_content) {
+            return Err(CommandError::File(format!("{name} exists; choose a new or empty directory")));
         }
         let source = self.source.read(client, self.at.as_ref(), ranges).await?.reject_incomplete()?;
         // An import of the directory with --delete would delete the keys that the source lacks.
@@ -122,13 +126,12 @@ impl Export {
         for ListEntry { key, value, create_revision, .. } in source.entries {
             keys.insert(key[prefix.len()..].to_vec(), Value { bytes: value.into(), create_revision });
         }
-        let tree = write_until_signal(directory.to_owned(), Tree::new(&keys), self.mode).await?;
-        for (name, why) in &tree.skipped {
-            warn_skipped(prefix, name, *why);
-        }
-        let json = json!({ "files": tree.files.len(), "skipped": tree.skipped.len(), "revision": source.revision });
-        out.result(&json, &format!("{name}: {}", counted(tree.files.len(), "file")))?;
-        match tree.skipped.len() {
+        let origin = Origin { prefix: prefix.to_vec(), ..Origin::default() };
+        let snapshot = Snapshot { origin, revision: source.revision, keys };
+        let Counts { files, skipped } = write_until_signal(directory.to_owned(), snapshot, self.mode.mode).await?;
+        let json = json!({ "files": files, "skipped": skipped, "revision": source.revision });
+        out.result(&json, &format!("{name}: {}", counted(files, "file")))?;
+        match skipped {
             0 => Ok(()),
             keys => Err(CommandError::Failed(format!("{name} lacks {}; export them as JSON", counted(keys, "key")))),
         }
@@ -164,20 +167,39 @@ impl Export {
     }
 }
 
-/// Creates a directory from a tree, and returns the tree as it was written. After a signal, it waits
-/// until the unfinished files are deleted, because they may hold secrets.
-async fn write_until_signal(directory: PathBuf, mut tree: Tree, mode: Mode) -> Result<Tree> {
+/// Fills a directory. After a signal, it waits until the unfinished files are deleted, because they
+/// may hold secrets.
+async fn write_until_signal(directory: PathBuf, snapshot: Snapshot, mode: Mode) -> Result<Counts> {
     let (tasks, interrupted) = (TaskTracker::new(), CancellationToken::new());
     let stop = interrupted.clone();
-    let write = move || match files::write::export(&directory, &mut tree, mode, &stop) {
-        Ok(()) => Ok(tree),
-        Err(error) => Err(CommandError::File(format!("cannot create {}: {error}", directory.display()))),
+    let write = move || {
+        write_directory(&directory, &snapshot, mode, &stop)
+            .map_err(|error| CommandError::File(format!("cannot write {}: {error}", directory.display())))
     };
     let written = until_signal(async { tasks.spawn_blocking(write).await.expect("the export does not panic") }).await;
     interrupted.cancel();
     tasks.close();
     tasks.wait().await;
     written
+}
+
+fn write_directory(
+    directory: &Path,
+    snapshot: &Snapshot,
+    mode: Mode,
+    stop: &CancellationToken,
+) -> Result<Counts, files::Error> {
+    let mut mirror = Mirror::open(directory, mode)?;
+    let outcome = mirror.apply(snapshot, stop);
+    print_notices(&mut mirror);
+    let committed = mirror.commit().or_else(|error| mirror.roll_back().and(Err(error)));
+    let removed = mirror.remove_state();
+    let counts = match outcome? {
+        Outcome::Applied { counts, .. } => counts,
+        Outcome::EmptyOtherOrigin => Counts { files: 0, skipped: snapshot.keys.len() },
+    };
+    committed.and(removed)?;
+    Ok(counts)
 }
 
 /// Returns the keys and the prefixes that both lists cover.

@@ -12,6 +12,7 @@ mod del;
 mod delete_backups;
 mod export;
 mod export_etcd;
+mod files_output;
 mod get;
 mod health;
 mod history;

@@ -22,7 +22,7 @@ use super::{ClientCommand, CommandError, Printer, Result};
 use crate::client::next_update;
 use crate::error::warn;
 use crate::keys::{self, OneKey};
-use crate::process_group::ProcessGroup;
+use crate::process_group::{ProcessGroup, reap_orphans};
 use crate::security::Security;
 
 const EXAMPLES: &str = "\
@@ -30,13 +30,16 @@ COMMAND runs once for each change, in order. It gets the new value on stdin, and
 delete), RAFTKV_EVENT_KEY and RAFTKV_EVENT_REVISION. If it fails, the watch prints a warning and continues. It cannot
 read from the terminal. A signal that stops the watch also goes to a running command, which is killed after 10s.
 
-With --files, COMMAND instead runs after the first copy and after each later one, and is retried if it fails. It gets
-only RAFTKV_EVENT_REVISION. DIR does not change while it runs, and the changes of that time become one copy.
+With --files, COMMAND instead runs once DIR is up to date and after each later change, and is retried if it fails. It
+and the check get only RAFTKV_EVENT_REVISION. DIR does not change while they run, and the changes of that time become
+one update.
 
 Examples:
   raftkv watch config/db
   raftkv watch config/ --prefix --initial
-  raftkv watch web/ --prefix --files /etc/web/config -- nginx -s reload
+  raftkv watch web/ --prefix --files /etc/web/config \\
+    --check 'nginx -t' -- nginx -s reload
+  raftkv watch web/ --prefix --files /etc/web/config --once
   raftkv watch config/nginx --initial -- \\
     sh -c '[ $RAFTKV_EVENT = put ] && cat > nginx.conf && nginx -s reload'";
 
@@ -91,6 +94,7 @@ impl ClientCommand for Watch {
         let signal = tokio::select! {
             biased;
             signal = signals.next() => signal,
+            error = reap_orphans() => return Err(CommandError::Runtime(error)),
             outcome = self.follow(client, out, &mut running) => return outcome,
         };
         // Wait for the running command to exit. A supervisor may start the next watch at once, and

@@ -1,61 +1,64 @@
 //! `raftkv watch --files`: keeps a directory equal to a prefix, and runs a command after each change.
 //!
-//! Three loops run side by side. The first applies the watch's events to a snapshot in memory. The
-//! second writes the latest snapshot and runs the command, and so combines the changes that arrive
-//! meanwhile. The third deletes replaced copies.
+//! Two loops run side by side. The first applies the watch's events to a snapshot in memory. The
+//! second hands the latest snapshot to the [`Updater`], and so combines the changes that arrive
+//! meanwhile.
 
-use std::convert::Infallible;
-use std::ffi::{OsStr, OsString};
+mod updater;
+
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
-use std::pin::pin;
-use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use clap::Args;
-use raftkv_base::{Backoff, blocking, counted};
-use raftkv_client::{Client, Range, Update};
-use raftkv_config::values::duration;
-use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep_until, timeout};
+use raftkv_base::{Backoff, counted};
+use raftkv_client::{Client, Error, Range, Update};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
 
+use self::updater::{Failure, Updater};
+use super::files_output::ModeFlag;
 use super::{CommandError, Result};
 use crate::client::next_update;
-use crate::error::warn;
-use crate::files::mirror::{Mirror, Origin, Outcome, Snapshot, delete_copy};
-use crate::files::write::Mode;
+use crate::error::{warn, without_outcome};
+use crate::files::mirror::{Mirror, Origin, Snapshot};
 use crate::files::{self, Value};
-use crate::printer::escape_line;
 use crate::process_group::ProcessGroup;
 use crate::security::Security;
 
-/// The pauses before a failed copy or command is retried. A new change ends the pause.
+/// The pauses before a failed update or command is retried. A new change ends the pause.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
-/// A command that takes longer gets a warning, because it holds back all changes.
-const COMMAND_SLOW: Duration = Duration::from_secs(10);
-
-/// A replaced copy, and the time at which it is deleted.
-type Expiry = (PathBuf, Instant);
+/// How often `--once` looks whether another watcher has finished its update.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Files")]
 pub struct WatchFiles {
-    /// Keep this directory equal to the prefix. It becomes a symbolic link to a complete copy
+    /// Keep the files in this directory equal to the prefix
     #[arg(long, id = "files", value_name = "DIR", conflicts_with_all = ["revision", "initial"])]
     pub files: Option<PathBuf>,
 
     #[command(flatten)]
-    mode: Mode,
+    mode: ModeFlag,
 
-    /// How long a replaced copy stays for the programs that still read it
-    #[arg(long, value_name = "TIME", default_value = "1m", requires = "files")]
-    #[arg(value_parser = duration(Duration::from_secs(1)..=Duration::from_hours(24)))]
-    keep_replaced: Duration,
+    /// Run this shell command on the new files. If it fails, the previous files return
+    #[arg(long, value_name = "COMMAND", requires = "files", value_parser = parse_check)]
+    check: Option<String>,
+
+    /// Update DIR once, and exit with 0 if it is current, or with 6 if it is whole but may be stale
+    #[arg(long, requires = "files")]
+    once: bool,
+}
+
+/// Rejects an empty check, such as an unset variable, because it would pass every push.
+fn parse_check(text: &str) -> Result<String, &'static str> {
+    if text.trim().is_empty() { Err("give a shell command, such as 'nginx -t'") } else { Ok(text.to_owned()) }
 }
 
 impl WatchFiles {
-    /// Updates `directory` until the cluster rejects the watch. `running` holds the user's command
-    /// while it runs.
+    /// Updates `directory` once, or until the cluster rejects the watch. `running` holds the check or
+    /// the command while it runs.
     pub async fn run(
         &self,
         directory: &Path,
@@ -64,23 +67,95 @@ impl WatchFiles {
         running: &mut Option<ProcessGroup>,
     ) -> Result<()> {
         let prefix = files::prefix(std::slice::from_ref(&source.range))?;
-        let unusable = |error| CommandError::File(format!("cannot use {}: {error}", directory.display()));
-        let mirror = Mirror::open(directory, self.mode).map_err(unusable)?;
-
-        // The queue has one entry for each replaced copy on the disk, so `keep_replaced` bounds it.
-        let (expiries, queued) = mpsc::unbounded_channel();
-        let (replaced, age) = mirror.replaced_copies().map_err(unusable)?;
-        for copy in replaced {
-            expiries.send((copy, Instant::now() + self.keep_replaced.saturating_sub(age))).expect("the queue is open");
+        let mirror = self.open(directory, source.client.current_timeout()).await?;
+        let mut updater = Updater::new(mirror, directory, self.check.as_deref(), command, running);
+        if self.once {
+            return update_once(&mut updater, directory, source.read(prefix).await).await;
         }
-
         let (snapshots, latest) = watch::channel(Snapshot::default());
-        let updater = Updater { directory, keep_replaced: self.keep_replaced, expiries, command, running };
         tokio::select! {
             failed = source.follow(prefix, snapshots) => failed,
-            never = updater.run(mirror, latest) => match never {},
-            never = delete_expired(queued) => match never {},
+            error = keep_updating(&mut updater, directory, latest) => Err(error),
         }
+    }
+
+    /// Locks the directory. With `--once`, waits up to `patience` for another watcher to make it whole.
+    async fn open(&self, directory: &Path, patience: Duration) -> Result<Mirror> {
+        let deadline = Instant::now() + patience;
+        loop {
+            match Mirror::open(directory, self.mode.mode) {
+                Ok(mirror) => return Ok(mirror),
+                Err(files::Error::Busy { is_whole: true }) if self.once => {
+                    return Err(stale(directory, "another `raftkv watch` is using it"));
+                }
+                Err(files::Error::Busy { .. }) if self.once && Instant::now() < deadline => sleep(POLL_INTERVAL).await,
+                Err(error) => return Err(unusable(directory, &error)),
+            }
+        }
+    }
+}
+
+fn unusable(directory: &Path, error: &files::Error) -> CommandError {
+    CommandError::File(format!("cannot use {}: {error}", directory.display()))
+}
+
+fn stale(directory: &Path, why: &str) -> CommandError {
+    CommandError::Stale(format!("{} is whole, but may be stale: {why}", directory.display()))
+}
+
+async fn update_once(updater: &mut Updater<'_>, directory: &Path, snapshot: Result<Snapshot>) -> Result<()> {
+    let error = match snapshot {
+        Err(error) => error,
+        Ok(snapshot) => match updater.update(snapshot).await {
+            Ok(counts) => {
+                updater.run_command().await.map_err(CommandError::Failed)?;
+                if counts.skipped == 0 {
+                    return Ok(());
+                }
+                CommandError::Failed(format!("it lacks {}", counted(counts.skipped, "key")))
+            }
+            Err(Failure::Refused(error)) => return Err(unusable(directory, &error)),
+            Err(Failure::Rejected(why)) => CommandError::Failed(why),
+            Err(Failure::Temporary(why)) => CommandError::File(why),
+        },
+    };
+    Err(if updater.is_whole() { stale(directory, &without_outcome(&error)) } else { error })
+}
+
+/// Handles each new snapshot, and retries what has failed. Returns only if the directory is unusable.
+async fn keep_updating(
+    updater: &mut Updater<'_>,
+    directory: &Path,
+    mut latest: watch::Receiver<Snapshot>,
+) -> CommandError {
+    let mut backoff = RETRY;
+    let mut retry_delay = None;
+    let mut is_update_due = false;
+    loop {
+        if let Ok(changed) = timeout(retry_delay.unwrap_or(Duration::MAX), latest.changed()).await {
+            changed.expect("the sender lives as long as this loop");
+            is_update_due = true;
+            backoff.reset();
+        }
+        let mut failure = None;
+        if is_update_due {
+            let snapshot = latest.borrow_and_update().clone();
+            match updater.update(snapshot).await {
+                Ok(_) => {}
+                Err(Failure::Refused(error)) => return unusable(directory, &error),
+                Err(Failure::Rejected(why)) => warn(format_args!("warning: {why}")),
+                Err(Failure::Temporary(why)) => failure = Some(why),
+            }
+            is_update_due = failure.is_some();
+        }
+        if failure.is_none() {
+            failure = updater.run_command().await.err();
+        }
+        retry_delay = failure.map(|why| {
+            let delay = backoff.next_delay();
+            warn(format_args!("{why}; retrying in {delay:?}"));
+            delay
+        });
     }
 }
 
@@ -101,6 +176,20 @@ impl KeySource<'_> {
             snapshots.send_modify(|snapshot| apply(snapshot, Origin { cluster_id, prefix: prefix.to_vec() }, update));
         }
     }
+
+    /// Returns the current keys, or an error after the client's timeout.
+    async fn read(&self, prefix: &[u8]) -> Result<Snapshot> {
+        // A watch retries forever. An ordinary read says why the cluster is unavailable.
+        self.client.list(&self.range, true, None, 1, None).await?;
+        let (snapshots, mut latest) = watch::channel(Snapshot::default());
+        let limit = self.client.current_timeout();
+        tokio::select! {
+            failed = self.follow(prefix, snapshots) => failed?,
+            () = sleep(limit) => Err(Error::NotApplied(format!("the keys have not arrived in {limit:?}").into()))?,
+            changed = latest.changed() => changed.expect("the sender lives as long as the watch"),
+        }
+        Ok(latest.borrow().clone())
+    }
 }
 
 fn apply(snapshot: &mut Snapshot, origin: Origin, update: Update) {
@@ -115,101 +204,4 @@ fn apply(snapshot: &mut Snapshot, origin: Origin, update: Update) {
     }
     snapshot.origin = origin;
     snapshot.revision = update.revision;
-}
-
-/// Writes the copies and runs the command in turn, so the directory is stable while the command runs.
-struct Updater<'a> {
-    directory: &'a Path,
-    keep_replaced: Duration,
-    expiries: mpsc::UnboundedSender<Expiry>,
-    command: &'a [OsString],
-    running: &'a mut Option<ProcessGroup>,
-}
-
-impl Updater<'_> {
-    async fn run(mut self, mut mirror: Mirror, mut latest: watch::Receiver<Snapshot>) -> Infallible {
-        let directory = self.directory.display();
-        let mut backoff = RETRY;
-        let mut retry_delay = None;
-        // The revision of a copy for which the command has not succeeded yet.
-        let mut unannounced = None;
-        loop {
-            let changed = timeout(retry_delay.unwrap_or(Duration::MAX), latest.changed()).await;
-            changed.unwrap_or(Ok(())).expect("the sender lives as long as this loop");
-            let snapshot = latest.borrow_and_update().clone();
-            let (revision, origin) = (snapshot.revision, snapshot.origin.clone());
-            let outcome;
-            (outcome, mirror) = blocking::run(move || (mirror.update(&snapshot), mirror)).await;
-
-            let mut failure = None;
-            match outcome {
-                Ok(Outcome::Unchanged) => {}
-                Ok(Outcome::EmptyOtherOrigin) => warn(format_args!(
-                    "warning: keeping the files in {directory}, because they are from another cluster or prefix, and \
-                     cluster {} has no files under \"{}\"; check --endpoints and the prefix",
-                    origin.cluster_id,
-                    escape_line(&origin.prefix)
-                )),
-                Ok(Outcome::Published { files, replaced }) => {
-                    warn(format_args!("{directory} has {} of revision {revision}", counted(files, "file")));
-                    if files == 0 {
-                        let prefix = escape_line(&origin.prefix);
-                        warn(format_args!("warning: the cluster has no files under \"{prefix}\"; check the prefix"));
-                    }
-                    if let Some(copy) = replaced {
-                        self.expiries.send((copy, Instant::now() + self.keep_replaced)).expect("the queue is open");
-                    }
-                    unannounced = Some(revision);
-                    backoff.reset();
-                }
-                Err(error) => failure = Some(format!("cannot update {directory} to revision {revision}: {error}")),
-            }
-            if let (None, Some(revision), [program, arguments @ ..]) = (&failure, unannounced, self.command) {
-                failure = self.run_command(program, arguments, revision).await.err();
-                unannounced = failure.is_some().then_some(revision);
-            }
-            retry_delay = failure.map(|why| {
-                let delay = backoff.next_delay();
-                warn(format_args!("{why}; retrying in {delay:?}"));
-                delay
-            });
-        }
-    }
-
-    /// Runs the user's command, and waits for it.
-    async fn run_command(&mut self, program: &OsStr, arguments: &[OsString], revision: u64) -> Result<(), String> {
-        let mut command = Command::new(program);
-        command.args(arguments).stdin(Stdio::null()).env("RAFTKV_EVENT_REVISION", revision.to_string());
-        let (program, directory) = (program.display(), self.directory.display());
-        let failed = |error| format!("cannot run {program}: {error}");
-        let (group, _child) = ProcessGroup::spawn(command).map_err(failed)?;
-
-        let mut exit = pin!(group.wait_and_release(self.running));
-        let code = match timeout(COMMAND_SLOW, &mut exit).await {
-            Ok(code) => code,
-            Err(_elapsed) => {
-                warn(format_args!(
-                    "warning: {program} is still running, and {directory} gets no changes until it exits"
-                ));
-                exit.await
-            }
-        };
-        match code.map_err(failed)? {
-            0 => Ok(()),
-            code => Err(format!("{program} has failed for revision {revision} (exit code {code})")),
-        }
-    }
-}
-
-async fn delete_expired(mut expiries: mpsc::UnboundedReceiver<Expiry>) -> Infallible {
-    loop {
-        let (copy, deadline) = expiries.recv().await.expect("the sender lives as long as this loop");
-        sleep_until(deadline).await;
-        blocking::run(move || {
-            if let Err(error) = delete_copy(&copy) {
-                warn(format_args!("warning: cannot delete the replaced copy {}: {error}", copy.display()));
-            }
-        })
-        .await;
-    }
 }

@@ -3,22 +3,29 @@
 //!
 //! A key is the prefix and a file's relative path, and its value is the file's content.
 
+pub mod adopt;
+mod directory;
 pub mod executables;
 mod git;
+mod journal;
 mod manifest;
 pub mod mirror;
+pub mod mode;
 pub mod names;
+mod plan;
 pub mod push;
 mod read;
-pub mod write;
+mod state;
 
 use std::collections::BTreeMap;
-use std::path::{self, Path, PathBuf};
+use std::io;
+use std::path::Path;
 use std::sync::Arc;
-use std::{env, io};
 
+use raftkv_base::message::escape;
 use raftkv_client::Range;
 
+use self::names::{STATE_DIRECTORY, SafePath, Unusable};
 use crate::error::{CommandError, Result};
 
 /// The keys under a prefix, without that prefix. The names are not checked yet.
@@ -31,11 +38,32 @@ pub struct Value {
     pub create_revision: u64,
 }
 
-impl Value {
-    /// Compares the bytes, but does not read them if they are shared.
-    fn has_same_bytes(&self, other: &Value) -> bool {
-        Arc::ptr_eq(&self.bytes, &other.bytes) || self.bytes == other.bytes
-    }
+/// Why a directory cannot be written.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("another `raftkv watch` is using it; stop that one first")]
+    Busy { is_whole: bool },
+    #[error("it has \"{}\", which raftkv has not created and which equals no key; move it away, or use another path", escape(.0, &[]))]
+    OtherContent(Vec<u8>),
+    #[error("it is a symbolic link; {0}")]
+    Link(String),
+    #[error("its {STATE_DIRECTORY} is not a directory that this user owns")]
+    StateNotOwned,
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+/// Something that the operator of a directory should know, but that stops no update.
+#[derive(Debug)]
+pub enum Notice {
+    /// This key gets no file.
+    Skipped(Vec<u8>, Unusable),
+    /// Another program has changed this file, and an update has replaced or deleted it.
+    Edited(SafePath),
+    /// Another program has deleted this file, and an update has restored it.
+    Missing(SafePath),
+    /// An interrupted update was taken back.
+    Recovered,
 }
 
 /// Returns the prefix that a command with `--files` has selected.
@@ -52,20 +80,7 @@ pub fn prefix(ranges: &[Range]) -> Result<&[u8]> {
     }
 }
 
-/// Returns the absolute parent of a directory that is to be created, and the directory's name.
-fn split(directory: &Path) -> io::Result<(PathBuf, PathBuf)> {
-    let absolute = path::absolute(directory)?;
-    // The user's shell would stay in the deleted directory, and see no files.
-    if env::current_dir().is_ok_and(|working| working == absolute) {
-        return Err(io::Error::other("the working directory cannot be replaced; use a path inside it"));
-    }
-    match (absolute.parent(), absolute.file_name()) {
-        (Some(parent), Some(name)) => Ok((parent.to_owned(), name.into())),
-        _ => Err(io::Error::other("the path must end in the name of a directory")),
-    }
-}
-
-/// Returns a function that adds a path to an error.
+/// Returns a function that adds a path to an error. A line break in the path is escaped.
 fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
-    move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+    move |error| io::Error::new(error.kind(), format!("{}: {error}", escape(path.as_os_str().as_encoded_bytes(), &[])))
 }

@@ -3,15 +3,17 @@
 //! Any client that may write a key chooses its name. A name therefore becomes a path only as a
 //! [`SafePath`], which cannot leave its directory.
 
+use std::borrow::Borrow;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
+use std::ops::Bound;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
+use serde::{Deserialize, Serialize, Serializer};
+
 use super::{Keys, Value, executables};
-use crate::error::warn;
-use crate::printer::escape_line;
 
 /// The directory in which a watcher keeps its state.
 pub const STATE_DIRECTORY: &str = ".raftkv";
@@ -23,7 +25,8 @@ const PART_BYTES_MAX: usize = 255;
 const PATH_BYTES_MAX: usize = 1024;
 
 /// A relative path that consists of plain file names.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[serde(try_from = "Vec<u8>")]
 pub struct SafePath(Vec<u8>);
 
 /// Why a key cannot be a file.
@@ -47,6 +50,10 @@ pub enum Unusable {
     BelowFile,
     #[error("the file system rejects its name, or treats it as the name of another key")]
     FileSystem,
+    #[error("a file or a directory of another program is in its way")]
+    Collision,
+    #[error("its path leads into another file system")]
+    Mount,
 }
 
 impl SafePath {
@@ -79,6 +86,34 @@ impl SafePath {
     }
 }
 
+impl Borrow<[u8]> for SafePath {
+    fn borrow(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl TryFrom<Vec<u8>> for SafePath {
+    type Error = Unusable;
+
+    fn try_from(name: Vec<u8>) -> Result<Self, Unusable> {
+        SafePath::new(&name)
+    }
+}
+
+impl Serialize for SafePath {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(&self.0)
+    }
+}
+
+/// Splits a relative path into its directory, which may be empty, and its last part.
+pub fn split_name(path: &[u8]) -> (&[u8], &[u8]) {
+    match path.iter().rposition(|byte| *byte == b'/') {
+        Some(slash) => (&path[..slash], &path[slash + 1..]),
+        None => (b"", path),
+    }
+}
+
 /// Returns whether Git would take a file name for its own. Git runs commands that `.git/config`
 /// names, so no key may create that file. Some file systems ignore case.
 pub fn is_git(part: &[u8]) -> bool {
@@ -94,6 +129,8 @@ pub fn is_reserved(part: &[u8]) -> bool {
 #[derive(Debug, Default)]
 pub struct Tree {
     pub files: BTreeMap<SafePath, Value>,
+    /// The paths that are marked as executable.
+    pub executables: BTreeSet<Vec<u8>>,
     pub skipped: BTreeMap<Vec<u8>, Unusable>,
 }
 
@@ -104,13 +141,20 @@ impl Tree {
     /// use. In a tie, `a/b` wins. The result depends only on the keys, and is thus the same on all
     /// machines.
     pub fn new(keys: &Keys) -> Self {
-        let mut oldest_first = Vec::from_iter(keys.iter().filter(|(name, _)| *name != executables::NAME));
+        let mut oldest_first = Vec::from_iter(keys);
         oldest_first.sort_by_key(|(name, value)| (value.create_revision, Reverse(*name)));
 
         let mut tree = Tree::default();
         let mut files = BTreeSet::new();
         let mut directories = BTreeSet::new();
         for (name, value) in oldest_first {
+            // A tree that was pushed to a longer prefix has a list of its own.
+            if let Some(root) =
+                name.strip_suffix(executables::NAME).filter(|root| root.is_empty() || root.ends_with(b"/"))
+            {
+                tree.executables.extend(executables::decode(&value.bytes).iter().map(|path| [root, path].concat()));
+                continue;
+            }
             let why = match SafePath::new(name) {
                 Err(why) => why,
                 Ok(_) if directories.contains(&name[..]) => Unusable::IsDirectory,
@@ -127,16 +171,11 @@ impl Tree {
         tree
     }
 
-    /// Returns whether both trees have the same paths with the same contents.
-    pub fn has_same_files(&self, other: &Tree) -> bool {
-        let is_same = |(path, value)| other.files.get(path).is_some_and(|found| found.has_same_bytes(value));
-        self.files.len() == other.files.len() && self.files.iter().all(is_same)
+    /// Returns whether a file is below `directory`, which ends in a slash.
+    pub fn has_files_in(&self, directory: &[u8]) -> bool {
+        let mut following = self.files.range::<[u8], _>((Bound::Included(directory), Bound::Unbounded));
+        following.next().is_some_and(|(path, _)| path.0.starts_with(directory))
     }
-}
-
-/// Reports a key that gets no file.
-pub fn warn_skipped(prefix: &[u8], name: &[u8], why: Unusable) {
-    warn(format_args!("warning: skipping the key \"{}\", because {why}", escape_line(&[prefix, name].concat())));
 }
 
 #[cfg(test)]

@@ -1,0 +1,75 @@
+//! Tests `watch --files --check`.
+
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::*;
+
+#[test]
+fn rejected_push_is_taken_back() {
+    let cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster);
+    let good = [("a", "good"), ("file", "1"), ("folder/deep/f", "1"), ("gone", "1")];
+    push(&shell, &good);
+    let check = "echo \"check $RAFTKV_EVENT_REVISION\" >> runs; grep -q good config/a";
+    let watcher = Watcher::start(&cluster, &["--check", check, "--", "sh", "-c", "echo command >> runs"]);
+    let wait_runs = |expected: &str| {
+        let runs = || fs::read_to_string(shell.dir.join("runs")).unwrap_or_default().replace('\n', ",");
+        wait_for_or(runs, || (runs() == expected).then_some(()));
+    };
+    wait_runs("check 2,command,");
+    let identities = || good.map(|(path, _)| identity(&watcher.directory.join(path)));
+    let before = identities();
+
+    push(&shell, &[("a", "bad"), ("file/deep/f", "2"), ("folder", "2"), ("new/f", "2")]);
+    watcher.wait_logged("the check has rejected revision 3 (exit code 1)");
+    assert_eq!(read_files(&watcher.directory).unwrap(), files(&good));
+    assert_eq!(names_in(&watcher.directory), [".raftkv", "a", "file", "folder", "gone"]);
+    assert_eq!(identities(), before);
+
+    // The command can report that the server is current again, although no file changes.
+    push(&shell, &good);
+    wait_runs("check 2,command,check 3,check 4,command,");
+    let fixed = [("a", "good 2"), ("file/deep/f", "2"), ("folder", "2")];
+    push(&shell, &fixed);
+    wait_runs("check 2,command,check 3,check 4,command,check 5,command,");
+    assert_eq!(read_files(&watcher.directory).unwrap(), files(&fixed));
+    assert_eq!(watcher.log().matches("warning").count(), 1, "{}", watcher.log());
+}
+
+#[test]
+fn rollback_keeps_adopted_files() {
+    let cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster);
+    let (config, adopted) = (shell.dir.join("config"), files(&[("d/a", "1")]));
+    push(&shell, &[("d/a", "1"), ("d/b", "1")]);
+    write_files(&config, &adopted);
+    let before = (identity(&config.join("d/a")), mode_of(&config.join("d/a")));
+
+    // No revision has passed the check, so the directory is not whole.
+    let (code, log) = run_once(&cluster, raftkv(&[]), &["--check", "echo 1 > config/cache; false"]);
+    assert_eq!(code, Some(1), "{log}");
+    assert_eq!(read_files(&config).unwrap(), files(&[("cache", "1\n"), ("d/a", "1")]));
+    assert_eq!((identity(&config.join("d/a")), mode_of(&config.join("d/a"))), before);
+
+    shell.must_run(&format!("{ONCE} --check true"));
+    assert_eq!((identity(&config.join("d/a")), mode_of(&config.join("d/a"))), (before.0, 0o600));
+    shell.must_fail(&format!("{ONCE} --check="), 2, &["give a shell command"]);
+}
+
+#[test]
+fn stopped_watcher_takes_an_unchecked_push_back() {
+    let cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster);
+    push(&shell, &[("a", "1")]);
+    shell.must_run(ONCE);
+    push(&shell, &[("a", "2")]);
+    let mut watcher = Watcher::start(&cluster, &["--check", "echo checking >&2; exec sleep 600"]);
+    watcher.wait_logged("checking");
+    watcher.wait_files(&[("a", "2")]);
+    // A service must not start on these files.
+    shell.must_fail(&format!("{ONCE} --timeout 200ms"), 3, &["another `raftkv watch`"]);
+
+    kill_process(Pid::from_child(&watcher.process.0), Signal::TERM).unwrap();
+    watcher.process.0.wait().unwrap();
+    assert_eq!(read_files(&watcher.directory).unwrap(), files(&[("a", "1")]));
+}
