@@ -119,19 +119,26 @@ def has_all_files(s: Session) -> None:
         raise Failed(f"{row_path(s)} has {count} files instead of {s.size}")
 
 
+def change_times(s: Session) -> list[int]:
+    """Returns a time for each file but the first. Any write, rename or new link changes it."""
+    return [(row_path(s) / file_name(number)).stat().st_ctime_ns for number in range(1, s.size)]
+
+
 def watch_files(s: Session) -> None:
-    """Measures from a put until the directory of `watch --files` has the value."""
+    """Measures from a put until the directory of `watch --files` has the value, and checks that no other file changes."""
     put_files(s)
     file = row_path(s) / file_name(0)
-    line = command_line(s, "raftkv watch {prefix} --prefix --files {path}")
+    line = command_line(s, "raftkv watch {prefix} --prefix --files {path} -- touch {path}.ready")
     with Node(f"{s.directory.parent.name}/watcher", None, line) as watcher:
-        watcher.wait_for("the first copy", file.exists)
+        watcher.wait_for("the first update", Path(f"{row_path(s)}.ready").exists)
+        before = change_times(s)
         with s.timed(REPEATS, companion=watcher):
             for number in range(REPEATS):
                 value = f"change {number}"
                 s.send([put(s.prefix + file_name(0), value)])
                 wait_for("the change", lambda value=value: file.read_text() == value, pause=0.001)
-    has_all_files(s)
+    if change_times(s) != before:
+        raise Failed("the watcher has written a file whose key has not changed")
 
 
 BACKUP, SNAPSHOT = "raftkv backup {path}.backup", "etcdctl snapshot save {path}.backup"
@@ -176,11 +183,11 @@ FILES = [
         None, ("cpu", "wall")),
     Row("command export --files", command("raftkv export {prefix} --prefix --files {path}", before=put_files, after=has_all_files),
         None, ("cpu", "wall")),
-    Row("command watch --files, one change", watch_files, None, ("cpu", "wall")),
 ]
 SCENARIOS = [
     Scenario("keys", (2000, 20_000), fill_store, READS + WRITES),
     Scenario("files", (100, 1000), nothing, FILES),
+    Scenario("files", (1000, 10_000), nothing, [Row("command watch --files, one change", watch_files, None, ("cpu", "wall"))]),
     Scenario("keys", (1, 10), fill_store,
              [Row("command compact --erase", command("raftkv compact 0s --erase"), erase_in_etcd, ("cpu", "wall"))]),
 ]
