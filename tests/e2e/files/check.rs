@@ -3,6 +3,7 @@
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::*;
+use crate::harness::wait_for;
 
 #[test]
 fn rejected_push_is_taken_back() {
@@ -34,6 +35,23 @@ fn rejected_push_is_taken_back() {
     wait_runs("check 2,command,check 3,check 4,command,check 5,command,");
     assert_eq!(read_files(&watcher.directory).unwrap(), files(&fixed));
     assert_eq!(watcher.log().matches("warning").count(), 1, "{}", watcher.log());
+}
+
+#[test]
+fn lost_connection_does_not_retry_a_rejected_push() {
+    let mut cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster);
+    push(&shell, &[("a", "bad")]);
+    let watcher = Watcher::start(&cluster, &["--check", "grep -q good config/a"]);
+    watcher.wait_logged("has rejected revision 2");
+
+    cluster.nodes[0].kill();
+    cluster.start_all();
+    let metrics = || cluster.nodes[0].get("metrics").ok();
+    wait_for("the new watch", || metrics().filter(|metrics| metrics.text().contains("\nraftkv_watchers 1\n")));
+    push(&shell, &[("a", "good")]);
+    watcher.wait_logged("has 1 file");
+    assert_eq!(watcher.log().matches("has rejected").count(), 1, "{}", watcher.log());
 }
 
 #[test]

@@ -173,7 +173,8 @@ impl KeySource<'_> {
         loop {
             let update = next_update(&mut watch, self.client, self.security).await?;
             let cluster_id = watch.cluster_id().unwrap_or_default().to_owned();
-            snapshots.send_modify(|snapshot| apply(snapshot, Origin { cluster_id, prefix: prefix.to_vec() }, update));
+            snapshots
+                .send_if_modified(|snapshot| apply(snapshot, Origin { cluster_id, prefix: prefix.to_vec() }, update));
         }
     }
 
@@ -192,16 +193,20 @@ impl KeySource<'_> {
     }
 }
 
-fn apply(snapshot: &mut Snapshot, origin: Origin, update: Update) {
+/// Returns `false` if the update only lists the known keys again, as after a lost connection. That is
+/// no push, and must not bring rejected files back.
+fn apply(snapshot: &mut Snapshot, origin: Origin, update: Update) -> bool {
+    let mut is_new = !update.is_reset || snapshot.origin != origin;
     for event in update.events {
         let Some(name) = event.key.strip_prefix(&origin.prefix[..]) else { continue };
-        if let Some(put) = event.put {
-            let value = Value { bytes: put.value.into(), create_revision: put.create_revision };
-            snapshot.keys.insert(name.to_vec(), value);
-        } else {
-            snapshot.keys.remove(name);
-        }
+        let value = event.put.map(|put| Value { bytes: put.value.into(), create_revision: put.create_revision });
+        is_new |= snapshot.keys.get(name) != value.as_ref();
+        match value {
+            Some(value) => snapshot.keys.insert(name.to_vec(), value),
+            None => snapshot.keys.remove(name),
+        };
     }
     snapshot.origin = origin;
     snapshot.revision = update.revision;
+    is_new
 }

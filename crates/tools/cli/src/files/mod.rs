@@ -32,7 +32,7 @@ use crate::error::{CommandError, Result};
 pub type Keys = BTreeMap<Vec<u8>, Value>;
 
 /// The value of a key. A clone shares the bytes.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Value {
     pub bytes: Arc<[u8]>,
     pub create_revision: u64,

@@ -80,7 +80,10 @@ impl<'a> Updater<'a> {
                 )));
             }
             Err(error @ Error::OtherContent(_)) => return Err(Failure::Refused(error)),
-            Err(error) => return Err(failed(error.to_string())),
+            Err(error) => {
+                self.is_accepted = false;
+                return Err(failed(error.to_string()));
+            }
         };
 
         let kept = match self.run_check(revision).await {
