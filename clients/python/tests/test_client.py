@@ -83,6 +83,12 @@ def test_list_reads_all_pages_and_any_bytes(kv):
     assert kv.delete_prefix("k/") == len(keys)
 
 
+def test_large_value_is_written_without_a_warning(kv):
+    value = b"\xff" * 800_000
+    kv.put("k", value, timeout=60)
+    assert next(kv.follow("k"))["k"] == value
+
+
 def test_touch_outlasts_the_ttl_and_incr_does_not(kv):
     kv.put("session", "Ann", ttl=timedelta(seconds=3))
     assert kv.incr("timer", 5, ttl=4) == 5

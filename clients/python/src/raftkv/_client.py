@@ -12,7 +12,7 @@ from ._follow import follow
 from ._http import Request, escape
 from ._leases import AsyncLease, AsyncLock
 from ._operations import Compare, Delete, Entry, HasId, Incr, Operation, Put, TxnResult, Value
-from ._operations import decode_entry, decode_result
+from ._operations import decode_entry, decode_result, decode_value
 from ._settings import Endpoints, Options, Settings
 from ._time import Duration, seconds
 
@@ -36,8 +36,8 @@ class AsyncClient:
 
     async def get(self, key: str, *, timeout: Duration | None = None) -> bytes | None:
         """Returns the value of a key, or None if it is missing."""
-        entry = await self.entry(key, timeout=timeout)
-        return entry.value if entry else None
+        page = (await self._cluster.call(Request("GET", f"/v1/kv?key={escape(key)}"), timeout)).json()
+        return decode_value(page["kvs"][0]) if page["kvs"] else None
 
     async def entry(self, key: str, *, timeout: Duration | None = None) -> Entry | None:
         """Returns the value of a key with its revision, or None if it is missing."""

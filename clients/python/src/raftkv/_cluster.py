@@ -41,6 +41,7 @@ class Cluster:
     async def close(self) -> None:
         await self.jobs.close()
         await self.attempts.close()
+        self.members.stop_timer()
         for stream in self.streams:
             stream.abort()
         await self.http.close()

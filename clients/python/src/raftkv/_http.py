@@ -1,12 +1,13 @@
 """Sends one attempt of a request to one member, with aiohttp."""
 
 import asyncio
+import io
 import json
+import re
 import ssl
 from collections.abc import Mapping
 from contextvars import ContextVar
-from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import quote
 
 import aiohttp
@@ -20,10 +21,10 @@ from ._time import Stopwatch
 CONNECTIONS_MAX = 64
 # A member closes a connection that is idle for 75 s.
 IDLE_SECONDS = 60
+CERTIFICATE_ALERT = re.compile("ALERT_.*(CERTIFICATE|_CA|DECRYPT_ERROR)")
 
 
-@dataclass(frozen=True, slots=True)
-class Request:
+class Request(NamedTuple):
     method: str
     target: str
     body: bytes | None = None
@@ -59,7 +60,7 @@ class Attempt:
 
     def json(self) -> Any:
         try:
-            return json.loads(self.body)
+            return json.loads(self.body.decode())
         except ValueError:
             error = Error(f"{self.member} has not responded with JSON; check that it is a raftkv member")
             error.outcome = "unknown" if self.request.is_write else "not_applied"
@@ -109,20 +110,18 @@ class Http:
         _attempt.set(attempt)
         # With `encoded`, a name such as ".." stays as it is.
         url = URL(attempt.member + request.target, encoded=True)
+        # aiohttp warns about more than 1 MiB of plain bytes.
+        body = io.BytesIO(request.body) if request.body and len(request.body) > 2**20 else request.body
         session = self._session(request.is_unlimited)
         try:
             attempt.response = response = await session.request(
-                request.method, url, data=request.body, headers=headers, allow_redirects=False
+                request.method, url, data=body, headers=headers, allow_redirects=False
             )
             if response.status >= 300 or not request.is_stream:
                 attempt.body = await response.read()
-        except aiohttp.ClientSSLError as cause:
-            raise Unavailable(f"{attempt.member}: {cause.__cause__}; check the certificates", "tls") from cause
         except (aiohttp.ClientError, OSError) as cause:
-            error = Unavailable(f"{attempt.member}: {cause}", "unavailable")
-            error.outcome = "unknown" if attempt.is_sent else "not_applied"
             attempt.abort()
-            raise error from cause
+            raise _error_from(cause, attempt) from cause
         except asyncio.CancelledError:
             attempt.abort()
             raise
@@ -142,6 +141,17 @@ class Http:
                 timeout=aiohttp.ClientTimeout(),
             )
         return self._sessions[is_unlimited]
+
+
+def _error_from(cause: Exception, attempt: Attempt) -> Error:
+    """Returns the error for a connection that has failed."""
+    tls = cause.__cause__
+    # In TLS 1.3, a member rejects a client certificate after the client has finished its handshake.
+    if isinstance(tls, ssl.SSLError) and (not attempt.is_sent or CERTIFICATE_ALERT.search(str(getattr(tls, "reason", "")))):
+        return Unavailable(f"{attempt.member}: {tls}; check the certificates", "tls")
+    error = Unavailable(f"{attempt.member}: {cause}", "unavailable")
+    error.outcome = "unknown" if attempt.is_sent else "not_applied"
+    return error
 
 
 def _error_in(response: aiohttp.ClientResponse, attempt: Attempt) -> Error:

@@ -5,6 +5,7 @@ had a head start. That probe needs a quorum, so a leader that is cut off loses t
 """
 
 import asyncio
+import math
 import time
 from collections import deque
 from collections.abc import Callable
@@ -39,6 +40,9 @@ class Members:
         self._http = http
         self._tasks = tasks
         self._waits: set[Wait] = set()
+        # One timer serves all waits, because nearly all of them end long before it fires.
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_due = math.inf
         self._suspicious: set[Wait] = set()
         self._lanes: list[asyncio.Task[None]] = []
 
@@ -67,17 +71,27 @@ class Members:
             self._check(wait)
 
     def remove(self, wait: "Wait") -> None:
-        if wait.timer is not None:
-            wait.timer.cancel()
         self._waits.discard(wait)
         self._suspicious.discard(wait)
         if not self._suspicious:
             self._end_race()
 
+    def stop_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer, self._timer_due = None, math.inf
+
+    def _check_all(self) -> None:
+        self.stop_timer()
+        for wait in self._waits - self._suspicious:
+            self._check(wait)
+
     def _check(self, wait: "Wait") -> None:
-        left = max(wait.due, self.heard[wait.member]) + wait.patience - time.monotonic()
-        if left > 0:
-            wait.timer = asyncio.get_running_loop().call_later(left, self._check, wait)
+        due, now = max(wait.due, self.heard[wait.member]) + wait.patience, time.monotonic()
+        if due > now:
+            if due < self._timer_due:
+                self.stop_timer()
+                self._timer, self._timer_due = asyncio.get_running_loop().call_later(due - now, self._check_all), due
             return
         self._suspicious.add(wait)
         if not self._lanes and not self._tasks.is_closed:
@@ -130,4 +144,3 @@ class Wait:
         self.due = time.monotonic() + quiet
         self.patience = patience
         self.move = move
-        self.timer: asyncio.TimerHandle | None = None
