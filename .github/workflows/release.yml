@@ -21,7 +21,7 @@ jobs:
     strategy:
       matrix:
         include:
-          - {runner: ubuntu-24.04, artifacts: tarball deb image sbom chart}
+          - {runner: ubuntu-24.04, artifacts: tarball deb image sbom chart clients}
           - {runner: ubuntu-24.04-arm, artifacts: tarball deb image sbom}
           - {runner: macos-15, artifacts: tarball sbom}
     runs-on: ${{ matrix.runner }}
