@@ -15,9 +15,10 @@ use raftkv_test_support::shell::{PASSWORD, Shell};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
+use super::packages::{interpreter, require_python};
 use crate::harness::{Cluster, KillOnDrop, Node, StopOnDrop, binary, command, free_port, raftkv, request, stdout_of};
 use crate::harness::{wait_for, wait_for_or};
-use crate::pages::{code_blocks, read};
+use crate::pages::code_blocks;
 use crate::requirements::{require, require_node_module, require_program, require_python_module, succeeds};
 
 const ACQUIRED: &str = "lock acquired";
@@ -301,45 +302,56 @@ fn scheduled_job_runs_once_among_competitors() {
     assert_eq!(printed.lines().count(), 1, "{printed}");
 }
 
-/// Runs `main` beside the tutorial's modules.
-fn tutorial(cluster: &Cluster, main: &str) -> Command {
+/// Starts an instance of the tutorial's service, and waits until it is listed. Returns its port.
+fn start_shortener(cluster: &Cluster) -> (Program, u16) {
     for block in code_blocks("docs/tutorial.md", "python") {
         let name = block.lines().next().unwrap().trim_start_matches("# ");
         fs::write(cluster.root.path().join(name), &block).unwrap();
     }
     let endpoints = Vec::from_iter(cluster.nodes.iter().map(Node::endpoint)).join(",");
-    fs::write(cluster.root.path().join("raftkv.py"), read("examples/raftkv.py")).unwrap();
-    let program = format!("import raftkv; kv = raftkv.Client()\n{main}");
-    let mut python = command("python3");
-    python.args(["-uc", &program]).current_dir(&cluster.root).env("RAFTKV_ENDPOINTS", endpoints);
-    python
+    let port = free_port();
+    let mut python = interpreter("python3");
+    python.args(["shortener.py", &port.to_string()]).current_dir(&cluster.root).env("RAFTKV_ENDPOINTS", endpoints);
+    let instance = Program::start(cluster, &format!("instance-{port}"), &mut python);
+    let listed = || cluster.nodes[0].get(&format!("instances/{port}")).ok().filter(|got| got.status == 200);
+    wait_for_or(|| format!("the registration: {}", instance.printed()), listed);
+    (instance, port)
 }
 
 #[test]
 fn tutorial_name_and_limit_hold_among_competitors() {
-    const MAIN: &str = "
-import concurrent.futures, limiter, links
-with concurrent.futures.ThreadPoolExecutor(8) as pool:
-    print(list(pool.map(lambda n: links.create(kv, 'raft', f'https://{n}'), range(16))).count(None))
-    print(sum(pool.map(lambda _: limiter.allow(kv, 'ann', 5), range(16))))";
-    if require_program("python3") {
-        assert_eq!(stdout_of(&mut tutorial(&Cluster::start(3), MAIN)), "1\n5\n");
+    if !require_python() {
+        return;
     }
+    let cluster = Cluster::start(3);
+    let instances = [start_shortener(&cluster), start_shortener(&cluster)];
+    // This leaves 10 of the 100 requests, and has no TTL that a slow machine could outlast.
+    cluster.nodes[0].must_put("limits/127.0.0.1", "90");
+    let create = |n: usize| request("PUT", instances[n % 2].1, "/raft", b"https://raft.github.io").unwrap().status;
+    let statuses = thread::scope(|scope| {
+        let competitors = Vec::from_iter((0..16).map(|n| scope.spawn(move || create(n))));
+        Vec::from_iter(competitors.into_iter().map(|competitor| competitor.join().unwrap()))
+    });
+    assert_eq!([201, 409, 429].map(|status| statuses.iter().filter(|got| **got == status).count()), [1, 9, 6]);
 }
 
 #[test]
-fn tutorial_registration_outlasts_its_ttl_and_member() {
-    if !require_program("python3") {
+fn tutorial_instance_stays_listed_through_an_outage() {
+    if !require_python() {
         return;
     }
-    let mut cluster = Cluster::start(3);
-    let main = "import registry, threading; registry.register(threading.Event(), kv, 8001)";
-    let _instance = Program::start(&cluster, "instance", &mut tutorial(&cluster, main));
-    let is_listed = |node: &Node| node.get("instances/8001").is_ok_and(|response| response.status == 200);
-    wait_for("the registration", || is_listed(&cluster.nodes[1]).then_some(()));
-    cluster.nodes[0].kill();
-    wait_seconds(&cluster.nodes[1], 12);
-    wait_for("the registration, still", || is_listed(&cluster.nodes[1]).then_some(()));
+    let (mut cluster, clock) = (Cluster::start(3), Cluster::start(1));
+    let (instance, port) = start_shortener(&cluster);
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    wait_seconds(&clock.nodes[0], 11);
+    cluster.nodes[1].start();
+    cluster.nodes[2].start();
+    // This is longer than the TTL with the extra time that a new leader gives.
+    wait_seconds(&cluster.nodes[1], 22);
+    let history =
+        || cluster.nodes[1].get(&format!("v1/history?key=instances/{port}")).ok().filter(|got| got.status == 200);
+    let history = wait_for("the history", history).json();
+    assert_eq!(history["changes"].as_array().unwrap().len(), 1, "{history}\n{}", instance.printed());
 }
 
 #[test]

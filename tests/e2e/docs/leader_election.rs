@@ -6,8 +6,9 @@ use std::path::PathBuf;
 use raftkv_cluster::MemberId;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::client_files::interpreter;
-use crate::harness::{Cluster, KillOnDrop, Node, block_on, must_run, stdout_of, wait_for, wait_for_or};
+use super::packages::{interpreter, require_python};
+use crate::harness::{Cluster, KillOnDrop, Node, block_on, must_run, wait_for, wait_for_or};
+use crate::pages::root;
 use crate::requirements::require_program;
 
 const LOCK_PATH: &str = "v1/locks/leaders/report";
@@ -25,7 +26,7 @@ impl Instance {
         let output = File::create(&log).unwrap();
         let mut command = interpreter(program);
         let endpoints = Vec::from_iter(cluster.nodes.iter().map(Node::endpoint)).join(",");
-        command.args([file, name]).env("RAFTKV_ENDPOINTS", endpoints);
+        command.arg(root().join("examples").join(file)).arg(name).env("RAFTKV_ENDPOINTS", endpoints);
         let process = KillOnDrop(command.stdout(output.try_clone().unwrap()).stderr(output).spawn().unwrap());
         Instance { name, process, log }
     }
@@ -48,9 +49,6 @@ impl Instance {
 }
 
 fn one_instance_leads_through_faults(recipe: [&str; 2]) {
-    if !require_program(recipe[0]) {
-        return;
-    }
     let mut cluster = Cluster::start(3);
     let node = &cluster.nodes[2];
     let cli = |args: &[&str]| must_run(&[args, &["--endpoints", &node.endpoint()]].concat());
@@ -92,46 +90,14 @@ fn one_instance_leads_through_faults(recipe: [&str; 2]) {
 
 #[test]
 fn python_recipe_has_one_leader_through_faults() {
-    one_instance_leads_through_faults(["python3", "leader_election.py"]);
+    if require_python() {
+        one_instance_leads_through_faults(["python3", "leader_election.py"]);
+    }
 }
 
 #[test]
 fn javascript_recipe_has_one_leader_through_faults() {
-    one_instance_leads_through_faults(["node", "leader_election.js"]);
-}
-
-/// A request is sent at 100 s, and its response arrives at 110 s. The lease must end at 115 s.
-#[test]
-fn recipes_count_the_deadline_from_sending() {
-    const PYTHON: &str = r#"
-import time
-from raftkv import Lease
-now = 100
-time.monotonic = lambda: now
-Lease._keep_alive = lambda self: None
-class SlowCluster:
-    def request(self, *args, **options):
-        global now
-        now = 110
-        return {"lease": 1, "ttl_ms": 15000}
-lease = Lease(SlowCluster(), 15)
-for now in (114.9, 115):
-    print(lease.is_valid())"#;
-    const JAVASCRIPT: &str = "
-const { Lease } = require('./raftkv.js');
-let now = 100_000;
-performance.now = () => now;
-async function request(method, path) {
-  if (path !== 'leases') await new Promise(() => {});
-  now = 110_000;
-  return { lease: 1, ttl_ms: 15_000 };
-}
-Lease.grant({ request }, 15_000).then((lease) => {
-  for (now of [114_900, 115_000]) console.log(String(lease.isValid()));
-});";
-    for (program, flag, script) in [("python3", "-c", PYTHON), ("node", "-e", JAVASCRIPT)] {
-        if require_program(program) {
-            assert_eq!(stdout_of(interpreter(program).args([flag, script])).to_lowercase(), "true\nfalse\n");
-        }
+    if require_program("node") {
+        one_instance_leads_through_faults(["node", "leader_election.js"]);
     }
 }

@@ -1,4 +1,4 @@
-//! Keeps local copies of a prefix with the client files, the command line and the Rust client.
+//! Keeps local copies of a prefix with the client packages, the command line and the Rust client.
 
 use std::fs::{self, File};
 use std::process::Command;
@@ -6,11 +6,11 @@ use std::process::Command;
 use raftkv_client::Range;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::client_files::interpreter;
+use super::packages::{interpreter, require_python};
 use crate::harness::{Cluster, DEADLINE, KillOnDrop, Node, agent, block_on, raftkv, wait_for, wait_for_or};
 use crate::requirements::require_program;
 
-/// What the client files yield after each step of [`follow_through_faults`].
+/// What the client packages yield after each step of [`follow_through_faults`].
 const COPIES: [&str; 3] = ["k/a=1 k/b=1", "k/b=2 k/c=2", "k/c=3 k/d=3"];
 
 /// Sends a write until it has been applied, exactly once.
@@ -57,7 +57,7 @@ fn follow_through_faults(program: &mut Command, expected: [&str; 3]) {
 
 #[test]
 fn python_copy_survives_failover_and_compaction() {
-    if require_program("python3") {
+    if require_python() {
         let main = "import raftkv
 for keys in raftkv.Client().follow('k/'): print(*(f'{key}={keys[key].decode()}' for key in sorted(keys)))";
         follow_through_faults(interpreter("python3").args(["-uc", main]), COPIES);
@@ -67,7 +67,7 @@ for keys in raftkv.Client().follow('k/'): print(*(f'{key}={keys[key].decode()}' 
 #[test]
 fn js_copy_survives_failover_and_compaction() {
     if require_program("node") {
-        let main = "import { Client } from './raftkv.js';
+        let main = "import { Client } from 'raftkv';
 for await (const keys of new Client().follow('k/')) console.log(...[...keys].map((pair) => pair.join('=')).sort());";
         follow_through_faults(interpreter("node").args(["--input-type=module", "-e", main]), COPIES);
     }

@@ -3,12 +3,12 @@
 
 mod any_order;
 mod claims;
-mod client_files;
 mod examples;
 mod first_run;
 mod frozen_member;
 mod leader_election;
 mod local_copy;
+pub mod packages;
 
 use raftkv_test_support::walkthrough::{
     CURL_UNTIL_READY, Checkout, Shell, blocks, require_shell_tools, run_page, try_run,
@@ -40,13 +40,17 @@ fn documented_commands_work_in_zsh() {
 
 #[test]
 fn tutorial_service_survives_failover_and_undo() {
-    run_alone(Shell::Bash, TUTORIAL, &["jq", "python3"]);
+    if packages::require_python() {
+        run_alone(Shell::Bash, TUTORIAL, &["jq"]);
+    }
 }
 
 #[test]
 #[ignore = "slow"]
 fn tutorial_works_in_zsh() {
-    run_alone(Shell::Zsh, TUTORIAL, &["zsh", "jq", "python3"]);
+    if packages::require_python() {
+        run_alone(Shell::Zsh, TUTORIAL, &["zsh", "jq"]);
+    }
 }
 
 #[test]

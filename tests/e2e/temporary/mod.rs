@@ -15,6 +15,7 @@ use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use serde_json::Value;
 use tempfile::TempDir;
 
+use crate::docs::packages::{interpreter, require_python};
 use crate::harness::{Cluster, KillOnDrop, command, disk_bytes, free_port, raftkv, request, stdout_of, wait_for};
 use crate::pages::{code_blocks, root};
 use crate::requirements::{require_program, require_python_module};
@@ -280,6 +281,8 @@ fn run_fixture(language: &str, names: &[&str], tests: &mut Command) -> String {
     for (name, program) in names.iter().zip(&programs[programs.len() - names.len()..]) {
         fs::write(project.path().join(name), program).unwrap();
     }
+    fs::create_dir(project.path().join("node_modules")).unwrap();
+    std::os::unix::fs::symlink(root().join("clients/javascript"), project.path().join("node_modules/raftkv")).unwrap();
     let mut path = OsString::from(Path::new(env!("CARGO_BIN_EXE_raftkv")).parent().unwrap());
     path.extend([":".into(), env::var_os("PATH").unwrap()]);
     let printed = stdout_of(tests.current_dir(&project).env("PATH", path).env("TMPDIR", tmp.path()));
@@ -290,8 +293,8 @@ fn run_fixture(language: &str, names: &[&str], tests: &mut Command) -> String {
 
 #[test]
 fn pytest_fixture_works() {
-    if require_python_module("pytest") {
-        let printed = run_fixture("python", &["conftest.py", "test_app.py"], command("python3").args(["-m", "pytest"]));
+    if require_python() && require_python_module("pytest") {
+        let printed = run_fixture("python", &["test_app.py"], interpreter("python3").args(["-m", "pytest"]));
         assert!(printed.contains("1 passed"), "{printed}");
     }
 }

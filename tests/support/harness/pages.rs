@@ -19,6 +19,8 @@ pub fn pages() -> Vec<String> {
     let mut pages =
         ["README.md", "ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"].map(str::to_owned).to_vec();
     let notes = [
+        "clients/javascript",
+        "clients/python",
         "crates",
         "crates/config",
         "crates/etcd",

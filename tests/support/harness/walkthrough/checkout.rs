@@ -40,7 +40,7 @@ impl Checkout {
 
     fn with_ports(shell: Shell, ports: BTreeMap<&'static str, String>) -> Self {
         let checkout = Checkout { dir: TempDir::new().unwrap(), shell, ports };
-        for name in ["README.md", "Procfile", "examples/raftkv.py", "scripts/cluster"] {
+        for name in ["README.md", "Procfile", "scripts/cluster"] {
             checkout.add(name, &fs::read_to_string(root().join(name)).unwrap());
         }
         for (name, script) in [("cargo", CARGO), ("raftkv", RAFTKV), ("scp", SCP), ("systemctl", SYSTEMCTL)] {
@@ -79,6 +79,9 @@ impl Checkout {
         command
             .current_dir(self.dir.path())
             .env("PATH", path)
+            // This stands in for the installation of the package.
+            .env("PYTHONPATH", root().join("clients/python/src"))
+            .env("PYTHONDONTWRITEBYTECODE", "1")
             .env("RAFTKV_ENDPOINTS", self.map_ports("127.0.0.1:9121"))
             .env("RAFTKV_BIN", binary());
         command
