@@ -43,16 +43,20 @@ impl BodyRule {
             ApiError::bad_request("this request takes no body; put its parameters into the URL's query").not_applied()
         };
         let body = body::read(request.client, request.body, UNUSED_BYTES_MAX, unused).await?;
+        if self.is_harmless(request, &body.bytes) { Ok(()) } else { Err(unused()) }
+    }
+
+    /// Whether ignoring `body` leaves the meaning of the request unchanged.
+    pub fn is_harmless(self, request: &ApiRequest<'_>, body: &[u8]) -> bool {
         let path_id = request.pattern.argument(request.uri.path(), "id");
         let is_in_url = |name: &[u8], value: &[u8]| {
             let is_in_path = matches!(name, b"lease" | b"id") && path_id.is_some_and(|id| id.as_bytes() == value);
             is_in_path || request.parameters.contains(name, value)
         };
-        let is_harmless = |(name, value): &(Vec<u8>, Option<Vec<u8>>)| match value {
+        fields(body).iter().all(|(name, value)| match value {
             Some(value) => is_in_url(name, value),
             None => self == BodyRule::NoParameters || is_in_url(name, b""),
-        };
-        if fields(&body.bytes).iter().all(is_harmless) { Ok(()) } else { Err(unused()) }
+        })
     }
 }
 
