@@ -22,7 +22,6 @@ use futures_util::TryStreamExt;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use raftkv_backup::fetch::{Archived, Fetch, Fetched};
 use raftkv_backup::{BackupStatus, ClusterTimeline, Identities, LocalChain, Location, etcd_snapshot, restore};
-use raftkv_base::message::quote;
 use raftkv_base::rare_paths::Threshold;
 use raftkv_base::text;
 use raftkv_client::{Client, Error, ListEntry, Range, Status};
@@ -36,7 +35,7 @@ pub use raftkv_store::undo::entry;
 use raftkv_store::{Moment, PastChange};
 use serde::Deserialize;
 
-use crate::error::{CommandError, Result, warn};
+use crate::error::{CommandError, Result, quote_path, warn, warn_in_lines};
 use crate::keys;
 
 /// The number of keys that one request lists.
@@ -319,7 +318,7 @@ fn read_data_directory(path: &Path, at: Option<&MomentArg>) -> Result<State> {
     let salvaged = offline::salvage::<Store>(path).map_err(|error| CommandError::File(error.to_string()))?;
     // A revert to a partial state would delete the keys that are missing from it.
     if let Some(error) = salvaged.corruption.first() {
-        let command = format!("raftkv inspect --keys {}", quote(path));
+        let command = format!("raftkv inspect --keys {}", quote_path(path));
         return Err(CommandError::File(format!("{error}. For the readable keys, run: {command}")));
     }
     Ok(salvaged.state.expect_loaded().clone())
@@ -347,7 +346,9 @@ impl SourceArgs {
         let (Some(url), None) = (&self.from, self.access.timeline) else { return Ok(()) };
         self.access.timeline = Some(own_timeline(client).await?);
         let location = Location::parse(url).map_err(CommandError::Usage)?;
-        Ok(self.access.prepare(None, &std::env::temp_dir())?.mention_other_timelines(&location).await?)
+        let directory = std::env::temp_dir();
+        let fetch = Fetch { notify: warn_in_lines, ..self.access.prepare(None, &directory)? };
+        Ok(fetch.mention_other_timelines(&location).await?)
     }
 
     /// Returns the keys at the moment `at`, or the latest keys if it is `None`.
