@@ -18,6 +18,7 @@ use raftkv_data_dir::member_directory::SECURED;
 use raftkv_log::internal::ApplicationFiles;
 use raftkv_log::{DiskError, PeerUrl, Prepared};
 use raftkv_net::{Port, Tls};
+use raftkv_store::settings::ACCEPTS_PLAINTEXT;
 use raftkv_store::{Service, Store};
 use tokio::time::interval;
 use tracing::{info, warn};
@@ -93,11 +94,14 @@ impl Protections {
         Ok(Protections { recorded, next, wants_auth: wants_auth(config) })
     }
 
-    /// Updates the file in the data directory that the `log` has opened. A member that joins or heals
-    /// gets no [`PendingAuth`], because its cluster may have authentication off on purpose.
+    /// Updates the file in the data directory that the `log` has opened.
+    ///
+    /// A member that joins or heals gets a [`PendingAuth`] only if a voter still accepts plaintext.
+    /// A cluster that already requires TLS may have authentication off on purpose.
     pub async fn record(self, log: &mut Prepared<Store>) -> Result<Option<PendingAuth>, Error> {
         let gets_secret = self.recorded.is_empty() && self.wants_auth;
-        let is_pending = log.has_resumed() && (gets_secret || self.recorded.contains(AUTH_PENDING));
+        let may_be_unsecured = log.has_resumed() || log.setting_before_join(ACCEPTS_PLAINTEXT) == Some(1);
+        let is_pending = may_be_unsecured && (gets_secret || self.recorded.contains(AUTH_PENDING));
         let content = self.next.clone() + if is_pending { AUTH_PENDING } else { "" };
         if content != self.recorded {
             log.write_file(SECURED, content.into_bytes()).await.map_err(Error::RecordFile)?;
@@ -124,10 +128,12 @@ pub fn warn_about_exposure(
     own_urls: &[PeerUrl],
     service: &Service,
 ) -> io::Result<()> {
-    let is_client_local = is_local(&ports.addresses()?);
+    // The client port may get its address on the network later.
+    let follows_peer_url = config.listen.is_none() && !own_urls.iter().all(PeerUrl::is_loopback);
+    let is_client_local = is_local(&ports.addresses()?) && !follows_peer_url;
     warn_if_plain(config, tls, is_client_local, own_urls);
     let http = ports.http_addresses()?;
-    if config.listen.is_none() && is_local(&http) && !config.temporary {
+    if config.listen.is_none() && is_local(&http) && !follows_peer_url && !config.temporary {
         let port = http[0].port();
         info!("serving clients on this machine only; use --listen 0.0.0.0:{port} for remote clients or in a container");
     }

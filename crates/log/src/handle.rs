@@ -456,6 +456,11 @@ impl<S: StateMachine> Handle<S> {
         url.to_url(self.tls.secures(Port::Peer))
     }
 
+    /// Returns whether the peer port has TLS.
+    pub fn has_peer_tls(&self) -> bool {
+        self.tls.secures(Port::Peer)
+    }
+
     /// Returns this member's discovery report. A service that serves it as JSON at
     /// `GET /v1/discovery` lets new members join through its client URL.
     ///

@@ -113,6 +113,13 @@ impl<S: StateMachine> Prepared<S> {
         self.started.has_resumed
     }
 
+    /// Returns the value that a shared setting had before this start made the member join. Returns
+    /// `None` if the member has resumed, or has bootstrapped a cluster.
+    #[doc(hidden)]
+    pub fn setting_before_join(&self, name: &str) -> Option<u64> {
+        self.started.settings_before_join.as_ref()?.get(name).copied()
+    }
+
     /// Sets the name and the client URLs that this member advertises. The default name is
     /// `member-ID`.
     pub fn describe(&mut self, name: String, client_urls: Vec<ClientUrl>) {

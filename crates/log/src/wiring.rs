@@ -95,7 +95,7 @@ impl<S: StateMachine> Prepared<S> {
                 let join_policy = Some(join_policy(handle.clone(), options.startup.replaces_etcd));
                 let transport = transport::Settings { join_policy, ..transport };
                 if let Some(network) = environment.take_network() {
-                    tokio::spawn(stop_transport.clone().run_until_cancelled_owned(network.follow()));
+                    tokio::spawn(stop_transport.clone().run_until_cancelled_owned(network.follow(events.clone())));
                 }
                 let listeners = environment.take_listeners();
                 tokio::spawn(monitor.run(environment, events.clone()));

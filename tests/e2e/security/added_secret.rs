@@ -5,6 +5,7 @@ use std::fs;
 use raftkv_client::Client;
 
 use crate::harness::{Cluster, Node, block_on, must_run, raftkv, run, wait_for, write_private};
+use crate::shell::Shell;
 
 fn give_secret(cluster: &mut Cluster) {
     let secret = cluster.root.path().join("secret");
@@ -86,6 +87,74 @@ fn removal_of_the_last_plaintext_voter_enables_auth() {
     cluster.nodes[..2].iter_mut().for_each(|node| restart(node, &[]));
     assert_eq!(command_at(&cluster.nodes[0], "member remove 3 --yes").0, Some(0));
     wait_for("authentication", || is_enabled(&cluster.nodes[0]).then_some(()));
+}
+
+#[test]
+fn members_with_new_disks_enable_auth() {
+    let mut cluster = Cluster::start(3);
+    cluster.nodes[0].must_put("k", "v");
+    give_secret(&mut cluster);
+    cluster.nodes.iter_mut().for_each(|node| restart(node, &["--allow-plain"]));
+    for (at, id) in [4, 5, 6].into_iter().enumerate() {
+        assert!(!is_enabled(&cluster.nodes[0]));
+        let node = &mut cluster.nodes[at];
+        node.wipe();
+        node.set_flags(&[]);
+        node.start();
+        cluster.wait_voter(id);
+    }
+    assert!(is_enabled(&cluster.nodes[2]));
+
+    block_on(cluster.nodes[0].client().set_auth_enabled(false)).unwrap();
+    restart(&mut cluster.nodes[1], &[]);
+    assert!(!is_enabled(&cluster.nodes[1]));
+}
+
+/// The new machine joins as a learner, while the old one still accepts plaintext.
+#[test]
+fn move_to_a_new_machine_enables_auth() {
+    let mut cluster = Cluster::start(1);
+    cluster.nodes[0].must_put("k", "v");
+    let new = cluster.new_member(2);
+    give_secret(&mut cluster);
+    restart(&mut cluster.nodes[0], &["--allow-plain"]);
+    block_on(cluster.nodes[0].client().add_member(&cluster.nodes[new].url(), true)).unwrap();
+    cluster.nodes[new].start();
+    cluster.nodes[new].wait_logged("authentication stays off until every voter", 1);
+    for line in ["member promote 2", "member remove 1 --yes"] {
+        wait_for(line, || (command_at(&cluster.nodes[0], line).0 == Some(0)).then_some(()));
+    }
+    wait_for("authentication", || is_enabled(&cluster.nodes[new]).then_some(()));
+}
+
+/// The member first lacks a quorum, and then waits for a voter that accepts plaintext.
+#[test]
+fn store_is_closed_before_auth_is_enabled() {
+    let mut cluster = Cluster::with_flags(2, &["--request-timeout=1s"]);
+    cluster.start_all();
+    cluster.nodes[0].put_with_retries("k", "private");
+    cluster.nodes.iter_mut().for_each(|node| assert_eq!(node.stop(), Some(0)));
+    give_secret(&mut cluster);
+    Shell::root(&cluster).export_ca();
+    Shell::root(&cluster).must_run("cert user web");
+    let anonymous = Shell::new(&cluster).with("RAFTKV_CACERT", "ca.crt");
+    let anonymous = anonymous.with("RAFTKV_ENDPOINTS", &cluster.nodes[0].endpoint());
+    let without_role = anonymous.with("RAFTKV_CERT", "web.crt").with("RAFTKV_KEY", "web.key");
+
+    cluster.nodes[0].start();
+    wait_for("the data", || command_at(&cluster.nodes[0], "get k --stale").1.contains("private").then_some(()));
+    for shell in [&anonymous, &without_role] {
+        let (code, value, _) = shell.run("get k --stale --timeout 2s");
+        assert!(code != Some(0) && value.is_empty(), "{code:?}: {value}");
+    }
+
+    cluster.nodes[1].add_flag("--allow-plain");
+    cluster.nodes[1].start();
+    assert!(!is_enabled(&cluster.nodes[0]));
+    for line in ["get k", "get k --stale", "put k changed"] {
+        let (code, _, error) = anonymous.run(line);
+        assert!(code != Some(0) && error.contains("a client certificate is required"), "{line}: {error}");
+    }
 }
 
 #[test]

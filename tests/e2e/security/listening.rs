@@ -3,26 +3,27 @@
 use std::fs;
 use std::net::{Ipv4Addr, TcpStream};
 
-use crate::harness::{Cluster, Node, must_run, wait_for, write_private};
-use crate::machines::{publish_names, set_address, shell, shell_on, three_machines};
+use crate::harness::{Cluster, Node, binary, block_on, must_run, wait_for, write_private};
+use crate::machines::{publish_names, remove_address, set_address, shell, shell_on, three_machines};
 use crate::membership::startup::{ADDRESSES, NAMES, must_have_data, start_with_data};
 
 const PEER_PORT: u16 = 9021;
 
-/// Returns three machines that also have the addresses 10.9.0.1 to 10.9.0.3, with the default route.
+/// Returns three machines that also have the addresses 203.0.113.1 to 203.0.113.3, with the default
+/// route.
 fn machines_with_public_addresses(flags: &[&str]) -> Option<Cluster> {
     let cluster = three_machines(flags)?;
-    shell("ip link add wan up type bridge; ip address add 10.9.0.254/24 dev wan");
+    shell("ip link add wan up type bridge; ip address add 203.0.113.254/24 dev wan");
     for (number, node) in cluster.nodes.iter().enumerate() {
         shell(&format!("ip link add wan-{number} up master wan type veth peer eth1 netns kv-{number}"));
         shell_on(node, &format!("ip link set eth1 up; ip address add {}/24 dev eth1", public_address(node)));
-        shell_on(node, "ip route add default via 10.9.0.254");
+        shell_on(node, "ip route add default via 203.0.113.254");
     }
     Some(cluster)
 }
 
 fn public_address(node: &Node) -> Ipv4Addr {
-    Ipv4Addr::new(10, 9, 0, node.id as u8)
+    Ipv4Addr::new(203, 0, 113, node.id as u8)
 }
 
 /// Returns whether the client port and the peer port accept connections at an address.
@@ -45,7 +46,9 @@ fn resolve_own_name_to(node: &mut Node, addresses: &[&str]) {
     let lines = Vec::from_iter(addresses.iter().map(|address| format!("{address} {own}")).chain(others));
     fs::write(format!("/run/hosts-{own}"), lines.join("\n")).unwrap();
     let script = format!("mount --bind /run/hosts-{own} /etc/hosts && exec \"$@\"");
-    node.launcher.extend(["unshare", "--mount", "sh", "-c", &script, "sh"].map(str::to_owned));
+    let script_path = format!("/run/with-hosts-{own}");
+    fs::write(&script_path, script).unwrap();
+    node.launcher.extend(["unshare", "--mount", "sh", &script_path].map(str::to_owned));
 }
 
 #[test]
@@ -78,6 +81,80 @@ fn misleading_host_name_finds_the_private_network() {
     start_with_data(&mut cluster);
     must_be_private(&cluster);
     must_have_data(&cluster);
+}
+
+/// Moves each machine into a subnet of its own, as in a cloud with one subnet for each zone.
+fn spread_over_zones(cluster: &mut Cluster) {
+    shell("echo 1 > /proc/sys/net/ipv4/ip_forward");
+    for node in &mut cluster.nodes {
+        remove_address(node);
+        node.host = Ipv4Addr::new(10, 10 + node.id as u8, 0, 5);
+        let gateway = Ipv4Addr::new(10, 10 + node.id as u8, 0, 1);
+        shell(&format!("ip address add {gateway}/24 dev lan"));
+        shell_on(node, &format!("ip address add {}/24 dev eth0; ip route add 10.0.0.0/8 via {gateway}", node.host));
+    }
+}
+
+#[test]
+fn debian_machines_start_in_three_zones() {
+    let Some(mut cluster) = machines_with_public_addresses(&[NAMES]) else { return };
+    spread_over_zones(&mut cluster);
+    publish_names(&cluster, "");
+    cluster.nodes.iter_mut().for_each(|node| resolve_own_name_to(node, &["127.0.1.1"]));
+    start_with_data(&mut cluster);
+    must_be_private(&cluster);
+}
+
+/// A single Debian machine grows, gets a standby on the internet, and restarts.
+#[test]
+fn standby_changes_no_listen_address() {
+    let Some(mut cluster) = machines_with_public_addresses(&["--advertise-peer=http://kv-0:9021"]) else { return };
+    cluster.nodes.truncate(1);
+    fs::write("/run/hosts", "127.0.1.1 kv-0\n198.51.100.2 standby\n").unwrap();
+    let node = &mut cluster.nodes[0];
+    node.start();
+    node.wait_ready();
+    block_on(node.client().add_member("http://standby:9021", true)).unwrap();
+    assert_eq!(node.stop(), Some(0));
+    node.start();
+    node.wait_ready();
+    must_be_private(&cluster);
+}
+
+/// The private network is a VPN. It is down when a Debian machine restarts.
+#[test]
+fn member_without_its_network_serves_on_loopback() {
+    let Some(mut cluster) = machines_with_public_addresses(&[NAMES]) else { return };
+    publish_names(&cluster, "");
+    resolve_own_name_to(&mut cluster.nodes[2], &["127.0.1.1"]);
+    start_with_data(&mut cluster);
+    let node = &mut cluster.nodes[2];
+    node.must_get("k");
+    assert_eq!(node.stop(), Some(0));
+    remove_address(node);
+    node.start();
+    node.wait_logged("Until then, accepting plaintext only on loopback", 1);
+    shell_on(node, &format!("{} get k --stale --endpoints 127.0.0.1:{}", binary(), node.port));
+    assert_eq!(open_ports(node, public_address(node)), [false; 2]);
+
+    set_address(node, 3);
+    wait_for("both ports", || (open_ports(node, node.host) == [true; 2]).then_some(()));
+    must_be_private(&cluster);
+    must_have_data(&cluster);
+}
+
+/// The floating address and a public one arrive later, on the interface of the peer URL.
+#[test]
+fn floating_address_opens_when_it_arrives() {
+    let Some(mut cluster) = three_machines(&["--advertise-peer=http://10.0.0.1:9021"]) else { return };
+    let node = &mut cluster.nodes[0];
+    node.start();
+    node.wait_ready();
+    shell("ip address add 203.0.113.254/24 dev lan");
+    shell_on(node, "ip address add 203.0.113.1/24 dev eth0; ip address add 10.0.0.100/32 dev eth0");
+    wait_for("the floating address", || TcpStream::connect(("10.0.0.100", node.port)).ok());
+    assert_eq!(open_ports(node, public_address(node)), [false; 2]);
+    shell_on(node, &format!("{} health --endpoints 127.0.1.1:{}", binary(), node.port));
 }
 
 #[test]

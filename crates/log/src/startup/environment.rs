@@ -21,7 +21,7 @@ use tracing::debug;
 use super::address::Machine;
 use super::decision::WaitsFor;
 use super::listen::{adopt, listen, local_urls, routed_url};
-use super::own_network::OwnNetwork;
+use super::own_network::{OtherMembers, OwnNetwork};
 use super::survey::Survey;
 use crate::options::{BootstrapCheck, Options, StartError, Startup};
 
@@ -36,12 +36,12 @@ pub trait Environment: Clone + Send + Sync + 'static {
     /// Checks which of `urls` lead to this machine, and finds its route to the `join` URLs.
     fn machine(&self, urls: Vec<PeerUrl>, join: &[PeerUrl]) -> impl Future<Output = Machine> + Send;
 
-    /// Finds the addresses at which the ports without TLS listen for `own_urls`. `members` come
-    /// from the log. The error says why the member must wait. Call this before [`Self::listen`].
+    /// Finds the addresses at which the ports without TLS listen for `own_urls`. After an
+    /// error, they listen only on loopback. Call this before [`Self::listen`].
     fn find_network(
         &self,
         _own_urls: &[PeerUrl],
-        _members: &[Member],
+        _others: &OtherMembers,
     ) -> impl Future<Output = Result<(), String>> + Send {
         async { Ok(()) }
     }
@@ -202,7 +202,7 @@ impl Environment for RealEnvironment {
         Machine { host_name, local_urls: local_urls(urls).await, routed_url }
     }
 
-    async fn find_network(&self, own_urls: &[PeerUrl], members: &[Member]) -> Result<(), String> {
+    async fn find_network(&self, own_urls: &[PeerUrl], others: &OtherMembers) -> Result<(), String> {
         let restricts_peer_port = self.restricts_peer_port && own_urls.iter().any(PeerUrl::has_name);
         let flags = match (self.restricts_client_port, restricts_peer_port) {
             (true, true) => "--listen and --listen-peer",
@@ -210,14 +210,13 @@ impl Environment for RealEnvironment {
             (false, true) => "--listen-peer",
             (false, false) => return Ok(()),
         };
-        let mut other_urls = BTreeSet::from_iter(self.flags.seeds());
-        other_urls.extend(members.iter().flat_map(|member| member.urls.clone()));
-        other_urls.retain(|url| !own_urls.contains(url));
-        let network =
-            OwnNetwork { own_urls: own_urls.to_vec(), other_urls, addresses: self.own_addresses.clone(), flags };
-        network.refresh().await?;
+        // A member that waits to start calls this for each attempt.
+        let previous = self.take_network().filter(|network| network.own_urls == own_urls);
+        let new = || OwnNetwork::new(own_urls, &self.flags, flags, self.own_addresses.clone());
+        let mut network = previous.unwrap_or_else(new);
+        let outcome = network.find(others).await;
         *self.network.lock() = Some(network);
-        Ok(())
+        outcome
     }
 
     fn bootstrap_obstacle(&self) -> Option<String> {

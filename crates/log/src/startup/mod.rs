@@ -13,11 +13,12 @@ pub mod address;
 pub mod decision;
 pub mod environment;
 mod listen;
+mod listen_rule;
 pub mod monitor;
 mod own_network;
 pub mod survey;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -42,6 +43,7 @@ use self::decision::{Blocked, StartupStep, UnsafeDirectory, WaitsFor};
 use self::environment::Environment;
 pub use self::listen::local_urls;
 use self::monitor::{DirectoryOrigin, Monitor};
+pub use self::own_network::OtherMembers;
 use self::survey::Survey;
 use crate::data_dir::{DataDir, FormerMember, Opened, SET_ASIDE};
 use crate::options::{StartError, Startup};
@@ -63,6 +65,8 @@ pub struct Started<S> {
     pub monitor: Monitor,
     /// Whether the directory had data, as opposed to a bootstrap, a join or healing.
     pub has_resumed: bool,
+    /// The shared settings that were in effect just before this member joined, if it has joined now.
+    pub settings_before_join: Option<BTreeMap<String, u64>>,
 }
 
 /// Opens or creates the data directory. Waits for as long as starting would be unsafe.
@@ -86,7 +90,7 @@ pub async fn open<S: StateMachine>(
     opened.replay.advertise(&own_urls).map_err(StartError::OwnUrls)?;
 
     let monitor = new_monitor(flags, &opened, &own_urls);
-    Ok(Started { opened, members, own_urls, monitor, has_resumed })
+    Ok(Started { opened, members, own_urls, monitor, has_resumed, settings_before_join: opener.settings_before_join })
 }
 
 /// Returns the monitor that continues discovery once the member runs.
@@ -170,6 +174,9 @@ struct Opener<'a, E> {
     /// The cluster-wide limits that this member would lower because it has less memory. They are
     /// stored so that the same warning is not logged again.
     reductions: Vec<String>,
+    /// The settings in the first report that let this member join. A later report may lack those of
+    /// the member that it replaces.
+    settings_before_join: Option<BTreeMap<String, u64>>,
     data_dir: &'a DataDir,
     environment: &'a E,
     /// The lowest boot number that this process may use.
@@ -190,6 +197,7 @@ impl<'a, E: Environment> Opener<'a, E> {
             flags,
             settings,
             reductions: Vec::new(),
+            settings_before_join: None,
             data_dir,
             environment,
             boot,
@@ -224,7 +232,7 @@ impl<'a, E: Environment> Opener<'a, E> {
         let report = Report::Loading { directory_id: identity.directory_id, boot: self.boot };
         if !self.flags.members.is_empty()
             && let Ok(own) = self.flags.identify(&self.machine(&[]).await)
-            && self.environment.find_network(&own.urls, &[]).await.is_ok()
+            && self.environment.find_network(&own.urls, &OtherMembers::default()).await.is_ok()
             && let Err(error) = self.environment.listen(&own.urls, report).await
         {
             debug!(%error, "cannot listen at the listed address; the log may have another one");
@@ -261,7 +269,13 @@ impl<'a, E: Environment> Opener<'a, E> {
                 Err(blocked) => self.wait(blocked).await?,
             }
         };
-        while let Err(why) = environment.find_network(&own_urls, &known.members).await {
+        let others = OtherMembers::of(id, &known.members, &opened.replay.meta().voters);
+        while let Err(why) = environment.find_network(&own_urls, &others).await {
+            // The running member keeps trying. A restored one must first be reachable, because that
+            // is how it finds its old cluster.
+            if !known.is_restored_alone() {
+                break;
+            }
             self.wait(Blocked::Wait(WaitsFor::Address, why)).await?;
         }
         environment.listen(&own_urls, Report::Loading { directory_id, boot }).await?;
@@ -394,6 +408,9 @@ impl<'a, E: Environment> Opener<'a, E> {
             let step = flags.decide(&own, &directory, S::newest_format(), &survey);
             if step.is_ok() {
                 self.check_memory(&directory, &survey)?;
+                if let Ok(Some((_, newest))) = flags.find_cluster(&directory, &survey) {
+                    self.settings_before_join.get_or_insert_with(|| newest.requirements.values.clone());
+                }
             }
             let blocked = match step {
                 Ok(StartupStep::Create { id, cluster_id, initial_members, members }) => {
@@ -432,14 +449,18 @@ impl<'a, E: Environment> Opener<'a, E> {
     ///
     /// With a member list, each call looks the entry up again, because DNS may have been stale.
     /// Without one, later calls return `last`, so that the member keeps the port that it has bound.
+    ///
+    /// This waits for a listen address, because a member that no former peer can reach might
+    /// bootstrap a second cluster.
     async fn identify(&mut self, last: &mut Option<Member>) -> Result<Member, StartError> {
+        let others = OtherMembers { voters: self.healing.peers.clone(), learners: Vec::new() };
         loop {
             let identified = match last {
                 Some(own) if self.flags.members.is_empty() => Ok(own.clone()),
                 _ => self.flags.identify(&self.machine(&[]).await),
             };
             let blocked = match identified {
-                Ok(own) => match self.environment.find_network(&own.urls, &self.healing.peers).await {
+                Ok(own) => match self.environment.find_network(&own.urls, &others).await {
                     Ok(()) => return Ok(last.insert(own).clone()),
                     Err(why) => Blocked::Wait(WaitsFor::Address, why),
                 },

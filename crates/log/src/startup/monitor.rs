@@ -322,7 +322,7 @@ impl Move {
 }
 
 /// Returns the node's view of its cluster, or `None` if it has stopped.
-async fn describe(node: &mpsc::Sender<PeerEvent>) -> Option<ClusterView> {
+pub(super) async fn describe(node: &mpsc::Sender<PeerEvent>) -> Option<ClusterView> {
     let (reply, view) = oneshot::channel();
     node.send(PeerEvent::Describe { reply }).await.ok()?;
     view.await.ok()

@@ -1,8 +1,9 @@
 //! Turns authentication on without an operator, for a member that has a secret.
 //!
 //! A new cluster starts with authentication on. A store that already has data gets it once, when it
-//! is *being secured*: its directory has never recorded TLS, and now starts with a secret. It waits
-//! until no voter accepts plaintext, because clients may have no credentials before that.
+//! is *being secured*: its directory has never recorded TLS, and now starts with a secret. A new
+//! directory counts if a voter accepted plaintext when it joined. The member waits until no voter
+//! accepts plaintext, because clients may have no credentials before that.
 //!
 //! For example, an operator restarts members 1, 2 and 3 without `--allow-plain`. Members 1 and 2
 //! find that member 3 still accepts plaintext, and only watch. Member 3 finds no such voter, and
@@ -85,7 +86,8 @@ impl Service {
             }
             warn!(
                 "authentication stays off until every voter runs with the secret and without --allow-plain; to \
-                 enable it now, run `raftkv auth enable`"
+                 enable it now, {}",
+                self.steps_to_enable_auth()
             );
             tokio::select! {
                 biased;
@@ -94,6 +96,15 @@ impl Service {
                 }
                 Ok(()) = settings.changed() => {}
             }
+        }
+    }
+
+    /// Returns the commands with which an operator enables authentication, as advice.
+    pub(crate) fn steps_to_enable_auth(&self) -> &'static str {
+        match self.log.read_stale(|store| store.auth().user(ROOT).map(|root| root.roles.contains(ROOT))) {
+            None => "run `raftkv user add root`, `raftkv user grant root root` and `raftkv auth enable`",
+            Some(false) => "run `raftkv user grant root root` and `raftkv auth enable`",
+            Some(true) => "run `raftkv auth enable`",
         }
     }
 
@@ -126,15 +137,16 @@ impl Service {
         if !*is_being_secured {
             return Ok(());
         }
+        let others_require_tls = |settings: &SharedSettings| {
+            settings.voters.iter().all(|(id, announced)| *id == self.id || requires_tls(announced))
+        };
+        // A learner waits too, because it may be promoted and outlast the voters of today.
+        if !self.is_auth_enabled() && !self.log.read_settings(others_require_tls) {
+            return Ok(());
+        }
         // A learner may restart long after the voters, and after an operator's `auth disable`.
         let is_voter = self.log.read_settings(|settings| settings.voters.contains_key(&self.id));
         if is_voter && !self.is_auth_enabled() {
-            let others_require_tls = |settings: &SharedSettings| {
-                settings.voters.iter().all(|(id, announced)| *id == self.id || requires_tls(announced))
-            };
-            if !self.log.read_settings(others_require_tls) {
-                return Ok(());
-            }
             let root = || ROOT.to_owned();
             self.propose_auth(AuthChange::AddUser { user: root(), password: None }).await?;
             self.propose_auth(AuthChange::GrantRole { user: root(), role: root() }).await?;

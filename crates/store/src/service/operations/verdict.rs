@@ -142,7 +142,7 @@ impl Service {
             ProblemKind::AuthenticationOff.problem(
                 None,
                 "the cluster has users, but authentication is off, so every client that can connect may do everything",
-                "run `raftkv auth enable`, or delete the users if their permissions should not apply",
+                format!("{}, or delete the users if their permissions should not apply", self.steps_to_enable_auth()),
             )
         })
     }
