@@ -3,6 +3,7 @@
 use std::fs;
 
 use crate::harness::{Cluster, Node, block_on, free_port, must_run, raftkv, stdout_of};
+use crate::shell::Shell;
 
 fn start_with_auth() -> Cluster {
     let cluster = Cluster::start(3);
@@ -51,6 +52,23 @@ fn unlisted_machine_waits_until_root_adds_it() {
     must_have_data(&machine);
 }
 
+/// The members have a secret, but the machine's connection has no certificate.
+#[test]
+fn plaintext_machine_waits_despite_allow_plain() {
+    let cluster = Cluster::start_secured(1, &["--allow-plain"]);
+    let shell = Shell::root(&cluster);
+    for line in ["user add root --no-password", "user grant root root", "auth enable"] {
+        shell.must_run(line);
+    }
+    let url = format!("http://127.0.0.1:{}", free_port());
+    let flags = ["--join", &cluster.nodes[0].url(), "--advertise-peer", &url];
+    let mut machine = Node::at(0, "", &cluster.root.path().join("machine"), &flags);
+    machine.start();
+    machine.wait_logged("root has not added this machine", 1);
+    assert_eq!(block_on(cluster.nodes[0].client().members()).unwrap().len(), 1);
+    assert!(!machine.dir.join("wal").exists());
+}
+
 #[test]
 fn machine_with_the_secret_joins_by_itself() {
     let mut cluster = Cluster::start_secured(1, &[]);
@@ -66,6 +84,18 @@ fn member_with_a_lost_disk_rejoins() {
     cluster.nodes[2].wipe();
     cluster.nodes[2].start();
     must_have_data(&cluster.nodes[2]);
+}
+
+#[test]
+fn lost_disk_rejoins_through_client_urls() {
+    let mut cluster = start_with_auth();
+    let client_urls = Vec::from_iter(cluster.nodes.iter().map(Node::endpoint)).join(",");
+    let node = &mut cluster.nodes[2];
+    node.wipe();
+    node.set_cluster("");
+    node.set_flags(&["--join", &client_urls, "--advertise-peer", &node.url()]);
+    node.start();
+    must_have_data(node);
 }
 
 #[test]

@@ -38,6 +38,8 @@ pub enum Rule {
     Probe,
     /// Any user, or any client while authentication is off.
     User,
+    /// Like `User` if the members have TLS, and otherwise like `Anyone`.
+    Joiner,
 }
 
 /// What a request may contain. Anything else is rejected before the handler runs, so that it is
@@ -195,7 +197,7 @@ static V1: &[Endpoint] = endpoints! { V1:
     [DELETE] "/v1/members/{id}" => Members User call(members::remove) { conditions: &[IDEMPOTENCY_KEY] },
     [POST] "/v1/members/{id}/promote" => Members User call(members::promote) { conditions: &[IDEMPOTENCY_KEY] },
     [POST] "/v1/members/{id}/lead" => Members User call(members::lead) { conditions: &[IDEMPOTENCY_KEY] },
-    [GET] "/v1/discovery" => Members User call(members::discover),
+    [GET] "/v1/discovery" => Members Joiner call(members::discover),
     [GET] "/v1/positions" => Status User call(members::positions),
     [GET] "/v1/verdict" => Status User call(members::verdict),
     [GET] "/v1/clients" => Status User call(clients::get),
@@ -309,7 +311,7 @@ mod tests {
 
         for row in V1.iter().filter(|row| row.is_served()) {
             let names = row.input.parameters.iter().chain(row.input.conditions).map(ToString::to_string);
-            let expected = Some((row.rule == Rule::User, names.collect()));
+            let expected = Some((matches!(row.rule, Rule::User | Rule::Joiner), names.collect()));
             for method in row.methods {
                 let operation = format!("{method} {}", row.path.text().replace('*', ""));
                 assert_eq!(described.remove(&operation), expected, "{operation}");

@@ -108,7 +108,8 @@ async fn authorize<'c>(
     }
     match rule {
         Rule::Anyone | Rule::Probe => Ok(Cow::Borrowed(&client.caller)),
-        Rule::User => Ok(client.authorize(authorization, Requirement::User).await?),
+        Rule::Joiner if !client.api.service.has_peer_tls() => Ok(Cow::Borrowed(&client.caller)),
+        Rule::User | Rule::Joiner => Ok(client.authorize(authorization, Requirement::User).await?),
     }
 }
 

@@ -328,6 +328,11 @@ impl Service {
         Ok(())
     }
 
+    /// Returns whether the members connect to each other with TLS.
+    pub fn has_peer_tls(&self) -> bool {
+        self.log.has_peer_tls()
+    }
+
     /// Returns the term and the leader that this member knows.
     pub fn leadership(&self) -> Leadership {
         self.log.leadership()

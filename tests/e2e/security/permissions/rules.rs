@@ -7,6 +7,7 @@ use std::io::Write;
 
 use super::clients::connect;
 use super::*;
+use crate::harness::{Cluster, free_port, request};
 
 const NOBODY: User = User::Password("nobody", "nobody-password");
 
@@ -25,21 +26,29 @@ fn usable(names: &[String], is_denied: impl Fn(&str) -> bool) -> BTreeSet<&str> 
 }
 
 #[test]
+fn discovery_needs_a_user_if_members_have_tls() {
+    let port = free_port();
+    let _cluster = Cluster::start_secured(1, &[&format!("--listen-plain=127.0.0.1:{port}")]);
+    assert_eq!(request("GET", port, "/v1/discovery", b"").unwrap().status, 401);
+}
+
+#[test]
 fn every_http_route_has_an_access_rule() {
-    const ANONYMOUS: [&str; 7] = [
+    // Discovery needs a user only if the members have TLS.
+    const ANONYMOUS: [&str; 8] = [
         "GET /health",
         "GET /livez",
         "GET /metrics",
         "GET /readyz",
         "GET /version",
         "GET /v1/auth",
+        "GET /v1/discovery",
         "POST /v1/auth/tokens",
     ];
-    const ANY_USER: [&str; 10] = [
+    const ANY_USER: [&str; 9] = [
         "DELETE /v1/auth/tokens",
         "GET /status",
         "GET /v1/auth/whoami",
-        "GET /v1/discovery",
         "GET /v1/members",
         "GET /v1/members/1",
         "GET /v1/openapi.json",
