@@ -8,6 +8,7 @@ mod demo;
 mod help;
 mod hints;
 mod lock;
+mod printed_commands;
 mod private_output;
 
 use std::io;

@@ -66,6 +66,20 @@ fn offered_commands_write_a_key_and_add_members() {
 }
 
 #[test]
+fn offered_command_joins_a_secured_cluster() {
+    if !require_browser() {
+        return;
+    }
+    let cluster = Cluster::start_secured(1, &[]);
+    Shell::root(&cluster).with("RAFTKV_NEW_PASSWORD", "password").must_run("user passwd root");
+    let mut added = None;
+    run_in_browser("secured_hints", &cluster.nodes[0].endpoint(), |order| {
+        let mut member = raftkv(&Vec::from_iter(order.strip_prefix("raftkv ").unwrap().split(' ')));
+        added = Some(KillOnDrop(member.current_dir(&cluster.root).stderr(Stdio::null()).spawn().unwrap()));
+    });
+}
+
+#[test]
 fn folders_leases_and_edits_are_visible() {
     run_story("overview", || Cluster::start(1));
 }

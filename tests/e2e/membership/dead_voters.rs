@@ -12,7 +12,7 @@ fn dead_voter_stays_until_an_operator_removes_it() {
     cluster.nodes[2].kill();
 
     let node = &cluster.nodes[0];
-    assert_eq!(node.wait_reported("member remove 3`"), Some(1));
+    assert_eq!(node.wait_reported("member remove 3 --endpoints"), Some(1));
     assert_eq!(voters(node), [1, 2, 3]);
     remove(node, "3");
     wait_for("a healthy cluster", || (node.report().0 == Some(0)).then_some(()));

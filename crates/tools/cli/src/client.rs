@@ -41,7 +41,10 @@ pub trait ClientCommand: Args {
     /// own then uses the user's instead.
     fn honor_timeout(&mut self) {}
 
-    /// Gives the security flags to a command that runs long enough to need [`reload`].
+    /// Tells the command that `--endpoints` differs from what the environment would give.
+    fn honor_endpoints(&mut self) {}
+
+    /// Gives the security flags to a command that prints them, or that needs [`reload`].
     fn keep_security(&mut self, _: &Security) {}
 
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()>;
@@ -115,6 +118,9 @@ impl<R: ClientCommand> RemoteCommand<R> {
         }
         if timeout.is_some() {
             self.request.honor_timeout();
+        }
+        if endpoints != env::var("RAFTKV_ENDPOINTS").as_deref().unwrap_or(DEFAULT_ENDPOINT) {
+            self.request.honor_endpoints();
         }
         self.request.keep_security(&security);
         let client = report_retries(security.client(&endpoints)?.timeout(timeout.unwrap_or(TIMEOUT_DEFAULT)));

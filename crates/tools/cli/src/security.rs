@@ -7,6 +7,7 @@ use std::env;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use raftkv_base::message::quote;
 use raftkv_client::{Client, Credentials, is_loopback};
 use raftkv_config::kind::{Declare, check_path};
 use raftkv_tls::{ClientSettings, KeyFiles, SECRET_VARIABLE, SecretSource, Secrets};
@@ -79,9 +80,28 @@ impl Security {
         }
     }
 
+    /// Returns the flags that give another command the same credentials, quoted for a shell.
+    pub fn to_flags(&self) -> Vec<String> {
+        let Security { secret_file, cacert, cert, private_key, login, password_file } = self;
+        let files = [
+            ("secret-file", secret_file),
+            ("cacert", cacert),
+            ("cert", cert),
+            ("key", private_key),
+            ("password-file", password_file),
+        ];
+        let files = files.into_iter().filter_map(|(flag, file)| Some(format!("--{flag}={}", quote(file.as_ref()?))));
+        files.chain(login.iter().map(|user| format!("--user={}", quote(user)))).collect()
+    }
+
+    /// Returns the file with the secret, from the flag or from its variable.
+    pub fn secret_file(&self) -> Result<Option<PathBuf>> {
+        self.file(&self.secret_file, SECRET_FILE_VARIABLE)
+    }
+
     /// Reads the secret, and names the certificate files.
     pub fn tls_settings(&self) -> Result<ClientSettings> {
-        let secrets = read_secrets(self.file(&self.secret_file, SECRET_FILE_VARIABLE)?.as_deref())?;
+        let secrets = read_secrets(self.secret_file()?.as_deref())?;
         let identity = match (self.file(&self.cert, CERT_VARIABLE)?, self.file(&self.private_key, KEY_VARIABLE)?) {
             (Some(certificate), Some(key)) => Some(KeyFiles { certificate, key }),
             (Some(_), None) => return Err(needs("cert", "key")),

@@ -1,5 +1,7 @@
 //! `raftkv member`.
 
+use std::path::PathBuf;
+
 use clap::{Args, Subcommand};
 use raftkv_base::counted;
 use raftkv_base::message::quote;
@@ -14,6 +16,12 @@ use super::{ClientCommand, CommandGroup, OutputFormat, Printer, Result};
 use crate::client::member_id;
 use crate::confirm::Confirmation;
 use crate::error::warn;
+use crate::security::Security;
+
+/// Where the Debian package expects the secret.
+const SECRET_FILE: &str = "/etc/raftkv/secret";
+/// The first client port to suggest for a further member on one machine.
+const EXTRA_CLIENT_PORT: u16 = 9122;
 
 const COLUMNS: &[&str] = &["id", "name", "role", "state", "behind", "urls", "client_urls", "secrets"];
 
@@ -34,6 +42,8 @@ pub enum MemberCommand {
         /// Add a learner, which replicates the log but does not vote until it is promoted
         #[arg(long)]
         learner: bool,
+        #[arg(skip)]
+        security: Option<Box<Security>>,
     },
     /// Remove a member permanently
     ///
@@ -70,16 +80,21 @@ impl ClientCommand for CommandGroup<MemberCommand> {
         if matches!(self.command, MemberCommand::List) { OutputFormat::Table } else { OutputFormat::Plain }
     }
 
+    fn keep_security(&mut self, flags: &Security) {
+        if let MemberCommand::Add { security, .. } = &mut self.command {
+            *security = Some(Box::new(flags.clone()));
+        }
+    }
+
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let id = match self.command {
             MemberCommand::List => return list(client, out).await,
-            MemberCommand::Add { url, learner } => {
-                let url = url.to_url(url.asks_for_tls());
-                let id = client.add_member(&url, learner).await?;
-                let known = join_url(&url, client).await;
-                let secret = if known.starts_with("https:") { " --secret-file FILE" } else { "" };
-                let command = format!("raftkv{secret} --join {} --advertise-peer {}", quote(known), quote(url));
-                let plain = format!("member {id} added; start it on its machine with: {command}");
+            MemberCommand::Add { url, learner, security } => {
+                // These steps come first, so that an error means that nothing has changed.
+                let secret_file = security.as_deref().map(Security::secret_file).transpose()?.flatten();
+                let members = client.members_stale().await?;
+                let id = client.add_member(&url.to_url(url.asks_for_tls()), learner).await?;
+                let plain = format!("member {id} added; {}", start_advice(id, &url, &members, secret_file));
                 return out.result(&json!({ "id": id }), &plain);
             }
             MemberCommand::Remove { member: MemberIdArg { id }, confirmation } => {
@@ -117,16 +132,39 @@ async fn confirm_removal(id: MemberId, confirmation: &Confirmation, client: &Cli
     confirmation.ask("the removal")
 }
 
-/// Returns a client URL that a new member at `peer_url` can reach, for its `--join`. The URL has
-/// the same scheme as the endpoints.
-async fn join_url(peer_url: &str, client: &Client) -> String {
-    let is_loopback = |url: &str| PeerUrl::parse(url).is_ok_and(|url| url.is_loopback());
-    // A member on loopback shares the cluster's machine, so it gets the first endpoint.
-    let members = if is_loopback(peer_url) { Vec::new() } else { client.members_stale().await.unwrap_or_default() };
-    let mut urls = members.into_iter().flat_map(|member| member.client_urls);
-    let first = &client.endpoints()[0];
-    let has_same_scheme = |url: &str| url.starts_with("https:") == first.starts_with("https:");
-    urls.find(|url| !is_loopback(url) && has_same_scheme(url)).unwrap_or_else(|| first.clone())
+/// Tells how to start member `id` at `url`, beside these `members`. The text ends with the command.
+///
+/// The command names the peer URLs of all members, so it also works after a lost disk, and whatever
+/// the client port requires.
+fn start_advice(id: MemberId, url: &PeerUrl, members: &[Listed], secret_file: Option<PathBuf>) -> String {
+    // A member that has never started has no client URL, and its peer URL may be a mistake.
+    let started = members.iter().filter(|member| !member.client_urls.is_empty());
+    let join_urls = Vec::from_iter(started.filter_map(|member| member.urls.first().map(String::as_str)));
+    let uses_tls = join_urls.iter().any(|url| url.starts_with("https:"));
+    let own_url = url.to_url(uses_tls);
+    let mut command = format!("raftkv --join {} --advertise-peer {}", quote(join_urls.join(",")), quote(own_url));
+
+    // A member that shares its machine needs a client port and a data directory of its own.
+    let listed = members.iter().flat_map(|member| member.urls.iter().chain(&member.client_urls));
+    let listed = listed.filter_map(|url| PeerUrl::parse(url).ok());
+    let is_beside = |other: &PeerUrl| other.host() == url.host() || (other.is_loopback() && url.is_loopback());
+    let used_ports = Vec::from_iter(listed.filter(is_beside).map(|other| other.port()));
+    let is_free = |port: &u16| !used_ports.contains(port) && *port != url.port();
+    if !used_ports.is_empty()
+        && let Some(port) = (EXTRA_CLIENT_PORT..=u16::MAX).find(is_free)
+    {
+        command += &format!(" --port {port} --data-dir raftkv-{id}");
+    }
+
+    let first_step = if members.iter().any(|member| !member.secrets.is_empty()) {
+        command += &format!(" --secret-file {}", quote(secret_file.unwrap_or_else(|| SECRET_FILE.into())));
+        "copy the secret, and "
+    } else if uses_tls {
+        "add the --tls-* and --peer-tls-* flags for its certificates, and "
+    } else {
+        ""
+    };
+    format!("{first_step}start it on its machine with: {command}")
 }
 
 async fn list(client: &Client, out: &mut Printer) -> Result<()> {

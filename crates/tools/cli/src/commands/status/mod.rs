@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 
 use clap::Args;
 use raftkv_base::counted;
+use raftkv_base::message::quote;
 use raftkv_client::{Client, Status};
 use raftkv_diagnosis::{ClusterProblem, Verdict, complete};
 use serde_json::{Value, json};
@@ -18,9 +19,13 @@ use self::wrap::wrap;
 use super::{ClientCommand, CommandError, OutputFormat, Printer, Result};
 use crate::endpoints::ask_all;
 use crate::error::{FAILED, print_to_stderr, probe_failure};
+use crate::security::Security;
 
 /// The width of the output in the table format.
 const LINE_CHARS_MAX: usize = 100;
+
+/// The commands in the server's advice that must reach the same cluster, as the same user.
+const CLUSTER_COMMANDS: &[&str] = &["auth", "backup", "member", "user", "verify"];
 
 const COLUMNS: &[&str] = &["id", "name", "role", "health", "term", "applied", "version"];
 
@@ -40,10 +45,15 @@ const COLUMNS: &[&str] = &["id", "name", "role", "health", "term", "applied", "v
 pub struct ShowStatus {
     #[arg(skip)]
     has_set_timeout: bool,
+    #[arg(skip)]
+    has_set_endpoints: bool,
+    #[arg(skip)]
+    security_flags: Vec<String>,
 }
 
 /// What an endpoint has responded.
 struct EndpointResponse {
+    endpoint: String,
     status: Status,
     verdict: Verdict,
 }
@@ -55,6 +65,14 @@ impl ClientCommand for ShowStatus {
 
     fn honor_timeout(&mut self) {
         self.has_set_timeout = true;
+    }
+
+    fn honor_endpoints(&mut self) {
+        self.has_set_endpoints = true;
+    }
+
+    fn keep_security(&mut self, security: &Security) {
+        self.security_flags = security.to_flags();
     }
 
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
@@ -81,7 +99,13 @@ impl ClientCommand for ShowStatus {
             if out.output() != OutputFormat::Json {
                 let slow_parts =
                     [response].into_iter().chain(&responses).find_map(|one| one.verdict.slow_parts.clone());
-                print_verdict(&response.status, &Verdict { slow_parts, ..response.verdict.clone() }, out)?;
+                let mut verdict = Verdict { slow_parts, ..response.verdict.clone() };
+                let mut flags = self.security_flags;
+                flags.extend(self.has_set_endpoints.then(|| format!("--endpoints={}", quote(&response.endpoint))));
+                for problem in &mut verdict.problems {
+                    problem.action = add_flags(&problem.action, &flags);
+                }
+                print_verdict(&response.status, &verdict, out)?;
             }
             notes.extend(notes::collect(&statuses));
         }
@@ -121,7 +145,7 @@ async fn ask_endpoints(
                     complete(&mut verdict, other);
                 }
                 let json = json!({ "endpoint": endpoint, "verdict": verdict, "status": status });
-                responses.push(EndpointResponse { status, verdict });
+                responses.push(EndpointResponse { endpoint: endpoint.clone(), status, verdict });
                 json
             }
             Err(error) => {
@@ -144,6 +168,16 @@ fn response_to_show(responses: &[EndpointResponse]) -> Option<&EndpointResponse>
     responses.iter().rev().max_by_key(|EndpointResponse { verdict, .. }| {
         (!verdict.problems.is_empty(), verdict.accepts_writes, verdict.problems.len())
     })
+}
+
+/// Appends `flags` to the commands between backticks, so that an operator can run them as printed.
+fn add_flags(advice: &str, flags: &[String]) -> String {
+    let complete = |part: &str| {
+        let command = part.strip_prefix("raftkv ").and_then(|words| words.split(' ').next());
+        let flags = if command.is_some_and(|command| CLUSTER_COMMANDS.contains(&command)) { flags } else { &[] };
+        [&[part.to_owned()], flags].concat().join(" ")
+    };
+    Vec::from_iter(advice.split('`').map(complete)).join("`")
 }
 
 fn print_verdict(status: &Status, verdict: &Verdict, out: &mut Printer) -> Result<()> {

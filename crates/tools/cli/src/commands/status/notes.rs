@@ -126,7 +126,8 @@ fn backup_target(backup: &BackupStatus) -> Option<String> {
     };
     let encryption = if is_encrypted { "encrypted" } else { "not encrypted" };
     Some(format!(
-        "backups go to {target}, {encryption}; `raftkv list-backups` shows them under the ID {}",
+        "backups go to {target}, {encryption}; `raftkv list-backups {}` shows them under the ID {}",
+        raftkv_base::message::quote(target),
         backup.timeline?
     ))
 }

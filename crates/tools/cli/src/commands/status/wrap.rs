@@ -4,7 +4,7 @@
 const INDENT: &str = "    ";
 
 /// Breaks `text` at spaces into lines of up to `width` characters. Text between backticks stays
-/// together. Only a word that exceeds a whole line is split.
+/// together, even if it exceeds a whole line. Any other word of that length is split.
 pub fn wrap(text: &str, width: usize) -> String {
     let mut is_quoted = false;
     let words = text.split(|c| {
@@ -22,8 +22,8 @@ pub fn wrap(text: &str, width: usize) -> String {
         } else if position > 0 {
             column = width;
         }
-        for c in chars {
-            if column == width {
+        for (at, c) in chars.into_iter().enumerate() {
+            if column >= width && (at == 0 || !word.contains('`')) {
                 wrapped += &format!("\n{INDENT}");
                 column = INDENT.len();
             }
@@ -44,6 +44,7 @@ mod tests {
             ("  fits exactly", "  fits exactly"),
             ("does not fit in", "does not fit\n    in"),
             ("then run `ls -l` now", "then run\n    `ls -l`\n    now"),
+            ("run `ls -l 0123456789` now", "run\n    `ls -l 0123456789`\n    now"),
             ("a 0123456789abcdef", "a\n    0123456789\n    abcdef"),
         ] {
             assert_eq!(wrap(text, 14), expected);
