@@ -9,8 +9,6 @@ use std::process::{Command, Output};
 
 use raftkv_base::message::quote;
 
-use crate::printer::escape_line;
-
 /// Git sets these for its hooks. They would select the hook's repository instead of the tree's.
 const REPOSITORY_VARIABLES: [&str; 4] = ["GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE", "GIT_COMMON_DIR"];
 
@@ -92,5 +90,6 @@ fn git(directory: &Path, arguments: &[&OsStr]) -> io::Result<Output> {
 }
 
 fn failure(directory: &Path, output: &Output) -> io::Error {
-    io::Error::other(format!("git has failed in {}: {}", quote(directory), escape_line(output.stderr.trim_ascii())))
+    let message = Vec::from_iter(String::from_utf8_lossy(&output.stderr).split_whitespace()).join(" ");
+    io::Error::other(format!("git has failed in {}: {message}", quote(directory)))
 }

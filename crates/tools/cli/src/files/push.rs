@@ -77,8 +77,8 @@ impl Push<'_> {
         let paths = Vec::from_iter(new.iter().flat_map(|file| file.paths()));
         let ignored = git::ignored(&listing.root, &paths).map_err(|error| {
             CommandError::File(format!(
-                "nothing was written, because it is unknown whether Git ignores the new files: {error}. To push them \
-                 anyway, add --include-ignored"
+                "nothing was written, because it is unknown whether Git ignores the new files. Add --include-ignored \
+                 to push them anyway, or fix this: {error}"
             ))
         })?;
         refuse(
