@@ -9,6 +9,7 @@ mod frozen_member;
 mod leader_election;
 mod local_copy;
 pub mod packages;
+mod rollout;
 
 use raftkv_test_support::walkthrough::{
     CURL_UNTIL_READY, Checkout, Shell, blocks, require_shell_tools, run_page, try_run,
@@ -100,7 +101,8 @@ fn run_pages(shell: Shell) {
     let mut pages_with_commands = Vec::new();
     for page in pages() {
         let blocks = blocks(&read(&page));
-        if !blocks.is_empty() && ![TUTORIAL, SMALL_CLUSTERS, RECOVERY, SECURITY].contains(&page.as_str()) {
+        if !blocks.is_empty() && ![TUTORIAL, SMALL_CLUSTERS, RECOVERY, SECURITY, rollout::PAGE].contains(&page.as_str())
+        {
             run_page(shell, &page, &blocks);
             pages_with_commands.push(page);
         }

@@ -42,9 +42,6 @@ pub fn run_page(shell: Shell, page: &str, blocks: &[Block]) {
     if page == "docs/etcd-migration.md" && !require_program("etcd") {
         return;
     }
-    if page == "docs/config-files.md" && !["git", "nginx"].into_iter().all(require_program) {
-        return;
-    }
     let checkout = Checkout::new(shell);
     let mut servers = Vec::new();
     let mut exports = String::new();
