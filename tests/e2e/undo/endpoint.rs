@@ -114,6 +114,36 @@ fn oldest_revision_of_the_history_can_be_undone() {
 }
 
 #[test]
+fn endpoint_leaves_out_the_keys_in_its_body() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    fill(node, "k/", 150);
+    let path = format!("/v1/undo?revision={}&list_skipped", delete(node, "k/"));
+    let undo = |body: &str| request("POST", node.port, &path, body.as_bytes()).unwrap();
+    for body in [r#"{"exclude":[{"key":"k/typo"}]}"#, r#"{"exclude":["k/0000"]}"#, r#"["k/0000"]"#, "exclude=k/0000"] {
+        assert_eq!((undo(body).status, count(node, "k/")), (400, 0), "{body}");
+    }
+    let excluded = Vec::from_iter((0..120).map(|n| json!({ "key": format!("k/{n:04}") })));
+    let done = undo(&json!({ "exclude": excluded }).to_string()).json();
+    assert_eq!((&done["excluded"], count(node, "k/")), (&json!({ "requested": 120 }), 30));
+    assert_eq!(done["keys"][119], json!({ "key": "k/0119", "action": "create", "reason": "requested" }));
+}
+
+#[test]
+fn begun_undo_outlasts_compaction_and_newer_writes() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    fill(node, "k/", 20_000);
+    let mut lines = stream(node, &format!("revision={}", delete(node, "k/")));
+    lines.find(|line| line["progress"]["done"] != 0).unwrap();
+    node.must_put("k/9999", "theirs");
+    block_on(node.client().compact(revision(node))).unwrap();
+    let last = lines.last().unwrap();
+    assert!(last["result"]["created"].as_u64() >= Some(19_999), "{last}");
+    assert_eq!((count(node, "k/"), node.must_get("k/9999")), (20_000, b"theirs".to_vec()));
+}
+
+#[test]
 fn undo_outlives_its_client_and_keeps_newer_writes() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
@@ -139,6 +169,7 @@ fn undo_that_loses_its_quorum_can_be_repeated() {
     cluster.nodes[second].kill();
     let error = &lines.last().unwrap()["error"];
     assert_eq!([&error["code"], &error["outcome"]], ["undo_incomplete", "unknown"], "{error}");
+    assert!(error["detail"].as_str().unwrap().contains("Repeat the undo"), "{error}");
 
     cluster.nodes[second].start();
     let node = &cluster.nodes[second];

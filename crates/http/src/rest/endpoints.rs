@@ -179,10 +179,10 @@ static V1: &[Endpoint] = endpoints! { V1:
     [POST] "/v1/undo" => Txn User call(undo::post) {
         parameters: &[
             "revision", "key", "prefix", "start", "end", "dry_run", "exclude_changed", "include_leased",
-            "exclude_leased",
+            "exclude_leased", "list_skipped",
         ],
         conditions: &[IDEMPOTENCY_KEY],
-        body: BodyRule::NoParameters,
+        body: BodyRule::Handled,
     },
     [POST] "/v1/compact" => Compact User call(history::compact)
         { parameters: &["revision"], conditions: &[IDEMPOTENCY_KEY] },

@@ -76,7 +76,7 @@ pub use self::operations::members::{ListedMember, Membership};
 pub use self::operations::pipeline::{Pipeline, PipelineError};
 pub use self::operations::reads::List;
 pub use self::operations::script::context::TxnContext;
-pub use self::operations::undo::{RunningUndo, Undo, UndoError};
+pub use self::operations::undo::{Repeat, RunningUndo, Undo, UndoError};
 use self::operations::verdict::ServerProblems;
 pub use self::operations::writes::{check_key, fits_log_entry};
 pub use self::revisioned::{Failed, Header, Result, Revisioned};

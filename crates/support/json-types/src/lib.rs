@@ -50,5 +50,5 @@ pub use self::problem::{Problem, StatedOutcome};
 pub use self::range::Range;
 pub use self::status::{Hashes, Health, MemoryStatus, SettingStatus, Status, Versions};
 pub use self::txn::{Compare, Keys, Op, OpAdd, OpAppend, OpPut, OpResult, PrevValue, Relation, Txn, TxnResult};
-pub use self::undo::{UndoKey, UndoLine, UndoProgress, UndoResult};
+pub use self::undo::{ExcludedKey, UndoBody, UndoKey, UndoLine, UndoProgress, UndoResult};
 pub use self::watch::{Event, NewValue, Poll, PollEvent, WatchError, WatchMark, WatchMessage};

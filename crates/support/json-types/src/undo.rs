@@ -1,4 +1,4 @@
-//! The responses of an undo.
+//! The request body and the responses of an undo.
 
 use std::collections::BTreeMap;
 
@@ -6,6 +6,24 @@ use serde::{Deserialize, Serialize};
 
 use crate::field::KeyField;
 use crate::problem::Problem;
+
+/// The optional body of an undo.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct UndoBody {
+    /// The keys to leave out. The revision must have changed each of them.
+    pub exclude: Vec<ExcludedKey>,
+}
+
+/// A key that an undo leaves out.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct ExcludedKey {
+    /// The name of the key.
+    #[serde(flatten, with = "KeyField")]
+    pub key: Vec<u8>,
+}
 
 /// What an undo has done, or what it would do.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,13 +39,13 @@ pub struct UndoResult {
     pub deleted: usize,
     /// The number of keys that were back in their earlier state already.
     pub already_undone: usize,
-    /// The number of keys that the request has excluded, for each `reason`.
+    /// The number of keys that the undo leaves out, for each `reason`.
     pub excluded: BTreeMap<String, usize>,
     /// The number of keys that prevent the undo, for each `reason`. Only a dry run has any.
     pub blocked: BTreeMap<String, usize>,
     /// Whether the writes fit into one transaction.
     pub atomic: bool,
-    /// Up to 100 excluded or blocked keys, followed by up to 100 written keys.
+    /// Up to 100 skipped keys, or all with `list_skipped`, followed by up to 100 written keys.
     pub keys: Vec<UndoKey>,
 }
 
@@ -45,7 +63,9 @@ pub struct UndoKey {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(
         feature = "schema",
-        schemars(extend("x-extensible-enum" = ["changed", "leased", "lease_ended", "too_large", "forbidden"]))
+        schemars(extend("x-extensible-enum" = [
+            "changed", "leased", "lease_ended", "too_large", "forbidden", "requested", "already_undone"
+        ]))
     )]
     pub reason: Option<String>,
 }

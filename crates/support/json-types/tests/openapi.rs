@@ -76,6 +76,7 @@ fn schemas() -> Map<String, Value> {
     generator.subschema_for::<types::Token>();
     generator.subschema_for::<types::Txn>();
     generator.subschema_for::<types::TxnResult>();
+    generator.subschema_for::<types::UndoBody>();
     generator.subschema_for::<types::UndoResult>();
     generator.subschema_for::<types::UserList>();
     generator.subschema_for::<types::Verdict>();

@@ -1,23 +1,32 @@
 //! `POST /v1/undo`: takes back the changes of one revision.
 
+use std::collections::BTreeSet;
+
 use async_stream::stream;
 use bytes::Bytes;
 use futures_util::Stream;
 use hyper::StatusCode;
+use raftkv_base::text::decode_body;
+use raftkv_front_end::http::body;
 use raftkv_front_end::http::error::ApiError;
 use raftkv_front_end::http::response::{ResponseBody, StreamAborted};
-use raftkv_json_types::{StatedOutcome, UndoLine};
+use raftkv_json_types::{StatedOutcome, UndoBody, UndoLine};
 use raftkv_store::undo::{Leased, Policy, Reason};
-use raftkv_store::{Error, KeyRange, RunningUndo, Undo, UndoError};
+use raftkv_store::{Error, KeyRange, Repeat, RunningUndo, Undo, UndoError};
 
 use super::{ApiRequest, HandlerResult, Success, fields, list};
+use crate::rest::body_rule::BodyRule;
+
+const BODY_BYTES_MAX: usize = 1 << 20;
 
 /// Ignores the idempotency key, because a repeated undo writes no key twice.
 pub async fn post(request: &mut ApiRequest<'_>) -> HandlerResult {
+    let excluded = read_exclusions(request).await?;
     let parameters = &mut request.parameters;
     let revision = parameters.number("revision")?;
     let keys = parameters.range()?.unwrap_or(KeyRange::ALL);
     let is_dry_run = parameters.flag("dry_run")?;
+    let lists_skipped = parameters.flag("list_skipped")?;
     let excludes_changed = parameters.flag("exclude_changed")?;
     let leased = match (parameters.flag("include_leased")?, parameters.flag("exclude_leased")?) {
         (false, false) => Leased::Refuse,
@@ -29,7 +38,7 @@ pub async fn post(request: &mut ApiRequest<'_>) -> HandlerResult {
         return Err(ApiError::bad_request("revision= must be the revision to undo, as /v1/history shows it"));
     };
 
-    let undo = Undo { revision, keys, policy: Policy { leased, excludes_changed } };
+    let undo = Undo { revision, keys, excluded, policy: Policy { leased, excludes_changed }, lists_skipped };
     let service = &request.api.service;
     let result = if is_dry_run {
         request.kv.preview_undo(&undo).await
@@ -45,6 +54,23 @@ pub async fn post(request: &mut ApiRequest<'_>) -> HandlerResult {
     Success::large_json(service.position(), &result, request.client)
 }
 
+/// Returns the keys that the body excludes. Any other field is an error unless the URL has it too,
+/// because `dry_run` in the body would have no effect.
+async fn read_exclusions(request: &mut ApiRequest<'_>) -> Result<BTreeSet<Vec<u8>>, ApiError> {
+    let too_large = || ApiError::too_large("the body is larger than 1 MiB; exclude fewer keys, or use prefix=");
+    let body = body::read(request.client, request.body, BODY_BYTES_MAX, too_large).await?;
+    let error = match serde_json::from_slice::<UndoBody>(&decode_body(&body.bytes)) {
+        Ok(body) => return Ok(body.exclude.into_iter().map(|excluded| excluded.key).collect()),
+        Err(error) => error,
+    };
+    if BodyRule::Unused.is_harmless(request, &body.bytes) {
+        return Ok(BTreeSet::new());
+    }
+    let advice =
+        r#"; put parameters into the URL's query, and only exclusions into the body: {"exclude":[{"key":"a"}]}"#;
+    Err(ApiError::bad_request(format!("the body is invalid: {error}")).not_applied().advise(advice))
+}
+
 /// Returns a line for each step of the undo, and a last one with its outcome.
 fn lines(mut running: RunningUndo, revision: u64) -> impl Stream<Item = Result<Bytes, StreamAborted>> {
     stream! {
@@ -56,7 +82,8 @@ fn lines(mut running: RunningUndo, revision: u64) -> impl Stream<Item = Result<B
         let last = match running.result().await {
             Ok(result) => UndoLine::Result(result),
             Err(error) => {
-                let problem = explain(error, revision).problem(true, true);
+                let is_repeatable = !matches!(error, UndoError::Incomplete { repeat: Repeat::Impossible, .. });
+                let problem = explain(error, revision).problem(true, is_repeatable);
                 UndoLine::Error(serde_json::from_str(&problem).expect("it was encoded from a problem"))
             }
         };
@@ -65,7 +92,6 @@ fn lines(mut running: RunningUndo, revision: u64) -> impl Stream<Item = Result<B
 }
 
 fn explain(error: UndoError, revision: u64) -> ApiError {
-    const REPEAT: &str = ". Repeat the request to finish the undo";
     let rejected = |status, advice: &str| ApiError::new(status, error.to_string()).not_applied().advise(advice);
     match &error {
         UndoError::NoKeys => rejected(StatusCode::NOT_FOUND, "; see /v1/history"),
@@ -81,19 +107,29 @@ fn explain(error: UndoError, revision: u64) -> ApiError {
             let advice = format!("; run `raftkv undo {revision}`, which saves the revision to a file first");
             rejected(StatusCode::CONFLICT, &advice).with_code("history_too_small")
         }
+        UndoError::UnusedExclusion => rejected(StatusCode::BAD_REQUEST, "; dry_run=true names the keys"),
         UndoError::Conflict => rejected(StatusCode::CONFLICT, "; exclude_changed=true leaves out such keys"),
         UndoError::Store(failed) if failed.error == Error::Unknown => {
             ApiError::new(StatusCode::GATEWAY_TIMEOUT, failed.error.reason())
                 .stating(StatedOutcome::Unknown)
-                .advise(REPEAT)
+                .advise(&repeat_advice(Repeat::Possible, revision))
         }
         UndoError::Store(failed) => failed.clone().into(),
-        UndoError::Incomplete { cause, .. } => {
-            let advice = if let UndoError::Conflict = **cause { ", with exclude_changed=true" } else { "" };
-            ApiError::new(StatusCode::GATEWAY_TIMEOUT, error.to_string())
-                .advise(REPEAT)
-                .advise(advice)
-                .with_code("undo_incomplete")
-        }
+        UndoError::Incomplete { repeat, .. } => ApiError::new(StatusCode::GATEWAY_TIMEOUT, error.to_string())
+            .advise(&repeat_advice(*repeat, revision))
+            .with_code("undo_incomplete"),
     }
+}
+
+/// Says how to finish an undo. A member that is cut off may not know of a compaction, so the advice
+/// always names the backups.
+fn repeat_advice(repeat: Repeat, revision: u64) -> String {
+    let first = match repeat {
+        Repeat::Possible => "Repeat the undo to finish it. If the history no longer has the revision,",
+        Repeat::ExcludingChanged => {
+            "Repeat the undo to finish it, and exclude the changed keys. If the history no longer has the revision,"
+        }
+        Repeat::Impossible => "A repeat cannot work, because the history no longer has the revision;",
+    };
+    format!(". {first} finish it from the backups with `raftkv undo {revision} --from LOCATION`")
 }

@@ -7,7 +7,7 @@
 //! leases.rs    keys that expire             members.rs      cluster membership
 //! lock/        locks and elections          shared_call.rs  one call for many requests
 //! backup.rs    a copy of the store          verdict.rs      cluster health
-//! undo.rs      takes a revision back
+//! undo/        takes a revision back
 //! no_op.rs     writes that change nothing
 //! erase.rs     snapshots on request, and deleted data in the files
 //! ```

@@ -267,7 +267,7 @@ pub fn fits_log_entry(command: &Command<'_>) -> bool {
 }
 
 /// The result of a command that went through the log.
-type Committed = Revisioned<std::result::Result<Output, ApplyError>>;
+pub(super) type Committed = Revisioned<std::result::Result<Output, ApplyError>>;
 
 impl Service {
     /// Writes an envelope to the log, and attaches the reservation to its results.
@@ -339,7 +339,7 @@ impl Service {
 
 /// Returns the result of an envelope's only command.
 #[inline]
-fn only_result(applied: Applied<Results>) -> Committed {
+pub(super) fn only_result(applied: Applied<Results>) -> Committed {
     let Applied { position: LogPosition { index, term }, mut output } = applied;
     let CommandResult { revision, result, .. } = output.pop().expect("a deferred command is retried");
     Revisioned { header: Header { index, term, revision }, value: result }

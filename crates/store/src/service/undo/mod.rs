@@ -1,4 +1,4 @@
-//! The rules of an undo, which `raftkv undo` and `POST /v1/undo` share. They do no I/O.
+//! The rules of an undo. They do no I/O, so `raftkv undo` can apply them to a revision from backups.
 //!
 //! The keys of a revision belong together. Suppose that a transaction takes 10 from an account and
 //! creates a voucher, which a client later redeems and deletes. The voucher is then back in its
@@ -97,7 +97,9 @@ pub struct Policy {
 }
 
 /// Why a key is not undone.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr, thiserror::Error)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr, strum::EnumString, thiserror::Error,
+)]
 #[strum(serialize_all = "snake_case")]
 #[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum Reason {
@@ -114,6 +116,11 @@ pub enum Reason {
     #[error("the user lacks the permission to write it")]
     Forbidden,
 }
+
+/// The `reason` in a result for a key that is [`Decision::Ignored`].
+pub const REQUESTED: &str = "requested";
+/// The `reason` in a result for a key that is [`Decision::AlreadyUndone`].
+pub const ALREADY_UNDONE: &str = "already_undone";
 
 /// What an undo does with one key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

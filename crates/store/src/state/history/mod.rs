@@ -238,8 +238,13 @@ impl History {
 
     /// Returns the change of `key` at this revision.
     pub fn find(&self, revision: u64, key: &[u8]) -> Option<Change<'_>> {
+        self.chunk_from(revision)?.find(revision, key)
+    }
+
+    /// Returns the first chunk that reaches this revision, or else the newest.
+    pub(super) fn chunk_from(&self, revision: u64) -> Option<&Arc<Chunk>> {
         let older = self.older.first_from(&revision.to_be_bytes()).map(|(_, chunk)| chunk);
-        older.or(self.newest.as_ref())?.find(revision, key)
+        older.or(self.newest.as_ref())
     }
 
     /// Returns a [shared](Version::Shared) value of the change of `key` at this revision. The

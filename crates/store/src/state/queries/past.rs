@@ -1,13 +1,15 @@
 //! Answers queries about the history: which revision the store had at a time, and who changed a key
 //! when. `raftkv history` is built on these queries.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use raftkv_base::rare_paths::Threshold;
 
 use crate::command::KeyRange;
 use crate::state::State;
 use crate::state::cost::WorkLimit;
-use crate::state::history::{Author, Change, RevisionOrigin};
+use crate::state::history::{Author, Chunk, RevisionOrigin};
 use crate::state::map::value::KeyValue;
 use crate::state::result::ApplyError;
 
@@ -132,10 +134,10 @@ impl State {
         revision + 1 >= self.compacted && revision >= self.explicitly_compacted()
     }
 
-    /// Returns the changes that one revision has made to these keys, in key order.
-    pub fn changes_by_key<'s>(&'s self, revision: u64, keys: &'s KeyRange<'_>) -> impl Iterator<Item = Change<'s>> {
-        let chunk = self.history.chunks_from(revision).take(1);
-        chunk.flat_map(|chunk| chunk.changes_of(keys)).filter(move |change| change.revision == revision)
+    /// Returns the chunk with the changes of a revision. The caller may keep it after the history
+    /// has dropped it.
+    pub(crate) fn share_changes(&self, revision: u64) -> Option<Arc<Chunk>> {
+        self.history.chunk_from(revision).cloned()
     }
 
     /// Returns a page of changes, which ends early after 1 MiB.
