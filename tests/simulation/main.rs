@@ -23,6 +23,7 @@
 //! | [`startup`] | Seeds that also run the shipped startup and the integrity repairs |
 //! | [`backups`] | Seeds that also run the shipped backups |
 //! | [`gray`] | Seeds that check the verdict under steady gray faults |
+//! | [`undos`] | Seeds that undo revisions |
 //! | [`script_runner`] | Runs the written scenarios in `scripts/` and `lab/` |
 //! | [`lab`] | Checks `docs/lab.md`, and serves `scripts/lab` |
 //! | [`latency`] | The round trips and fsyncs of each kind of request |
@@ -58,6 +59,7 @@ mod short_faults;
 mod startup;
 #[cfg(test)]
 mod store;
+mod undos;
 mod workloads;
 mod world;
 
@@ -238,11 +240,13 @@ fn simulate() {
     let is_startup = std::env::var_os("SIMULATE_STARTUP").is_some();
     let is_backups = std::env::var_os("SIMULATE_BACKUPS").is_some();
     let is_gray = std::env::var_os("SIMULATE_GRAY").is_some();
+    let is_undo = std::env::var_os("SIMULATE_UNDO").is_some();
     let is_quiet = std::env::var_os("SIMULATE_QUIET").is_some();
     let is_busy = std::env::var_os("SIMULATE_BUSY").is_some();
     let run = match number("SIMULATE_INTEGRITY") {
         _ if is_startup => startup::run,
         _ if is_gray => gray::run,
+        _ if is_undo => undos::run,
         #[cfg(feature = "backups")]
         _ if is_backups => backups::run,
         _ if is_quiet => quiet::run,
@@ -262,6 +266,7 @@ fn simulate() {
     let required = match number("SIMULATE_INTEGRITY") {
         _ if is_startup => table_rows(),
         _ if is_backups || is_gray => Counts::new(),
+        _ if is_undo => workloads::undos::CASES.into_iter().map(|name| (name, 0)).collect(),
         _ if is_quiet => checkers::stalls::required(),
         Some(0) => reached::counted_branches(),
         Some(_) => integrity_rows(),

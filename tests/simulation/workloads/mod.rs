@@ -11,6 +11,7 @@
 //! | [`jobs`] | The lease renewal of `raftkv lock` |
 //! | [`redis_scripts`] | Random Lua scripts |
 //! | [`users`] | Logins while passwords and permissions change |
+//! | [`undos`] | Undos beside another writer and compactions |
 //! | [`archive`] | Archiving of the journal, and restores from the archive |
 
 pub mod archive;
@@ -19,5 +20,6 @@ pub mod jobs;
 pub mod locks;
 pub mod operations;
 pub mod redis_scripts;
+pub mod undos;
 pub mod users;
 pub mod watchers;
