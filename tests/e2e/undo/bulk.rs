@@ -70,6 +70,19 @@ fn interrupted_command_finds_its_displaced_source() {
     }
 }
 
+/// The connection would break if the command sent the values itself.
+#[test]
+fn undo_command_lets_the_member_write() {
+    let cluster = Cluster::start(1);
+    let (node, shell) = (&cluster.nodes[0], Shell::new(&cluster));
+    fill_with(node, "k/", 6, &vec![b'v'; 1 << 20]);
+    shell.must_run("del k/ --prefix");
+    let undo = format!("undo {} --exclude k/0002 --yes --timeout 30s", revision(node));
+    let printed = shell.with("RAFTKV_ENDPOINTS", &failing_endpoint(node, 100_000, u64::MAX)).must_run(&undo);
+    assert!(printed.ends_with("5 created, 0 updated, 0 deleted\n") && !printed.contains("k/0002"), "{printed}");
+    assert_eq!(count(node, "k/"), 5);
+}
+
 #[test]
 fn undo_brings_back_what_is_still_missing() {
     let cluster = Cluster::start(1);

@@ -2,6 +2,7 @@
 
 mod bulk;
 mod endpoint;
+mod hints;
 mod migration;
 mod model;
 
@@ -295,7 +296,6 @@ fn large_undo_notices_a_key_that_came_and_went() {
     let undo = "undo 3 --yes --exclude k/0007";
     assert!(shell.must_run(undo).ends_with("199 created, 0 updated, 0 deleted\n"));
     assert!(shell.run(undo).2.contains("already undone: 199 keys"));
-    assert_eq!(shell.must_run(&format!("{undo} --resume")), "0 created, 0 updated, 0 deleted\n");
 }
 
 #[test]

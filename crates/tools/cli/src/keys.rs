@@ -20,11 +20,11 @@ const WARNING_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct KeySelection {
     /// Keys, or with --prefix, key prefixes
     #[arg(value_name = "KEY")]
-    names: Vec<String>,
+    pub names: Vec<String>,
 
     /// Select all keys that start with a KEY
     #[arg(long, requires = "names")]
-    prefix: bool,
+    pub prefix: bool,
 }
 
 // Like `KeySelection`, for a command that takes only one.

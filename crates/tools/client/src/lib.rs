@@ -48,6 +48,7 @@ mod request;
 mod retry;
 #[cfg(test)]
 mod tests;
+mod undo;
 mod watch;
 
 #[doc(inline)]
@@ -63,6 +64,7 @@ pub use self::http::Client;
 pub use self::keep_alive::KeepAlive;
 pub use self::keys::{Condition, Found, Put};
 pub use self::pool::is_loopback;
+pub use self::undo::Undo;
 pub use self::watch::{Update, Watch};
 
 /// Compiles the examples of the guide.

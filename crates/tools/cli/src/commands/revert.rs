@@ -7,6 +7,7 @@ use raftkv_store::Moment;
 use super::{ClientCommand, CommandError, Printer, Result};
 use crate::error::warn;
 use crate::keys::KeySelection;
+use crate::reconcile::hints::Selection;
 use crate::reconcile::{Guarantee, Reconcile, ReconcileOptions};
 use crate::source::saved::SavedSource;
 use crate::source::{Completeness, Contents, MomentArg, SourceArgs};
@@ -90,7 +91,7 @@ impl ClientCommand for Revert {
             reconcile.check_permissions(out, &plan).await?;
             reconcile.confirm(&plan)?;
             if let Some(revision) = plan.reversible_to {
-                warn(format_args!("to undo this, revert the same keys with --to {revision}"));
+                warn(format_args!("to undo this, run `{}`", self.way_back(revision)));
             }
         }
         reconcile.apply(out, plan).await
@@ -98,6 +99,12 @@ impl ClientCommand for Revert {
 }
 
 impl Revert {
+    /// Returns the command that reverts the same keys to `revision`.
+    fn way_back(&self, revision: u64) -> String {
+        let selection = Selection { names: self.keys.names.clone(), are_prefixes: self.keys.prefix };
+        selection.revert(revision, &self.options.selecting_flags())
+    }
+
     /// Reads the keys at the target moment. If an interrupted revert has pushed that revision out
     /// of the history, they come from its file.
     async fn read_source(&self, client: &Client, ranges: &[Range]) -> Result<Contents> {

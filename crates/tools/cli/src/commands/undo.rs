@@ -16,7 +16,8 @@ Shows the differences, asks for confirmation, and then writes. It writes nothing
 back to its old value), or if a key's lease or TTL cannot be restored. --exclude-changed, --exclude-leased and --exclude
 skip such keys.
 
-Up to 2,000 keys and 4 MB change atomically. If a larger undo is interrupted, run it again.
+Up to 2,000 keys and 4 MB change atomically. A larger undo skips the keys that other clients change while it writes, and
+the exit code is then 1. If it is interrupted, run it again.
 
 Examples:
   raftkv undo 4711
@@ -68,6 +69,7 @@ impl ClientCommand for Undo {
                 self.revision
             )));
         }
-        undo::run(client, out, revision, self.source.from.is_none().then_some(&saved), &self.options).await
+        let (prefix, from) = (self.prefix.as_deref(), self.source.from.as_deref());
+        undo::Undo { client, options: &self.options, prefix, from, saved: &saved }.run(out, revision).await
     }
 }

@@ -9,6 +9,7 @@
 //! complete, but a filtered export is not. Keys are deleted only where the source is complete.
 
 mod difference;
+pub mod hints;
 mod options;
 mod report;
 mod transactions;

@@ -7,6 +7,7 @@ use raftkv_store::undo::{Counts, Leased};
 use super::report::{Detail, Preview};
 use crate::confirm::Confirmation;
 use crate::error::{CommandError, Result, warn};
+use crate::keys::flag_with_value;
 use crate::printer::{Printer, escape_line};
 
 #[derive(Debug, Args)]
@@ -78,6 +79,13 @@ impl ReconcileOptions {
             Detail::Values
         };
         Preview { is_dry_run: self.dry_run, detail }
+    }
+
+    /// Returns the flags that decide which keys are written, for a suggested command.
+    pub fn selecting_flags(&self) -> Vec<String> {
+        let leased = [(self.include_leased, "--include-leased"), (self.exclude_leased, "--exclude-leased")];
+        let leased = leased.into_iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag.to_owned());
+        leased.chain(self.exclude.iter().map(|name| flag_with_value("--exclude", name))).collect()
     }
 
     pub(super) fn leased(&self) -> Leased {

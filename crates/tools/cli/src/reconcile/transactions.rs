@@ -168,6 +168,14 @@ pub fn operation(write: &Difference<'_>, lease: Option<u64>, limits: &Limits) ->
     Op::Txn(rest.fold(Txn::new().then(put), |txn, piece| txn.then(Op::append(write.key(), piece))))
 }
 
+/// Shows a progress bar for the writes of this many keys, until it is dropped.
+pub fn write_progress(keys: usize) -> ProgressBar {
+    let style = ProgressStyle::with_template("writing {bar:40} {pos} of {len} keys").expect("the template is valid");
+    let progress = ProgressBar::new(keys as u64).with_style(style).with_finish(ProgressFinish::AndClear);
+    progress.tick();
+    progress
+}
+
 /// Sends transactions whose writes are conditional on their keys being unchanged.
 pub struct Writer<'a> {
     client: &'a Client,
@@ -190,10 +198,7 @@ pub struct Writer<'a> {
 impl<'a> Writer<'a> {
     /// Starts to write this many keys. The cluster is at `revision`.
     pub fn new(client: &'a Client, keys: usize, revision: u64, operation: &'a dyn Fn(&Difference<'_>) -> Op) -> Self {
-        let style =
-            ProgressStyle::with_template("writing {bar:40} {pos} of {len} keys").expect("the template is valid");
-        let progress = ProgressBar::new(keys as u64).with_style(style).with_finish(ProgressFinish::AndClear);
-        progress.tick();
+        let progress = write_progress(keys);
         let counts = Counts::default();
         Writer {
             client,

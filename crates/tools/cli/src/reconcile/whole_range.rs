@@ -2,9 +2,9 @@
 //! [`WholeRange`](super::Guarantee::WholeRange).
 
 use raftkv_base::counted;
-use raftkv_base::message::quote;
 use raftkv_store::undo::Difference;
 
+use super::hints::Selection;
 use super::report::{self, Preview};
 use super::transactions::last_change;
 use super::{Differences, NEEDS_DELETE, Reconcile};
@@ -88,11 +88,7 @@ pub fn suggest_undo(prefix: &[u8], revision: Option<u64>, reversible_to: Option<
             warn(format_args!("wrote revision {revision}; to take it back, run `{undo}`"));
         }
         (None, Some(before)) => {
-            let revert = if prefix.starts_with('-') {
-                format!("raftkv revert --prefix --to {before} -- {}", quote(prefix))
-            } else {
-                format!("raftkv revert {} --prefix --to {before}", quote(prefix))
-            };
+            let revert = Selection::prefix(prefix).revert(before, &[]);
             warn(format_args!("wrote several revisions; to take them back, run `{revert}`"));
         }
         (None, None) => {}

@@ -25,7 +25,7 @@ const SINGLE_READS_MAX: Threshold = Threshold { normal: 128, tiny: 1 };
 #[derive(Serialize, Deserialize)]
 pub struct Revision {
     pub number: u64,
-    range: Range,
+    pub range: Range,
     /// In key order.
     pub keys: Vec<ChangedKey>,
     /// The later changes have been read up to this revision.
@@ -152,11 +152,11 @@ impl Revision {
         }
     }
 
-    pub fn find(&mut self, key: &[u8]) -> Option<&mut ChangedKey> {
+    fn find(&mut self, key: &[u8]) -> Option<&mut ChangedKey> {
         self.position(key).map(|position| &mut self.keys[position])
     }
 
-    fn position(&self, key: &[u8]) -> Option<usize> {
+    pub fn position(&self, key: &[u8]) -> Option<usize> {
         self.keys.binary_search_by(|changed| changed.key().cmp(key)).ok()
     }
 }

@@ -93,25 +93,28 @@ fn undo_of_random_revision_matches_model() {
     });
 }
 
+/// The member runs on other threads, so its batches have their normal size.
 #[test]
 fn resume_accepts_only_what_an_interruption_leaves() {
     let member = Member::start();
-    member.for_seeds(8, |_| {
-        let undo = format!("{} --yes", member.write(NAMES.map(|name| put(name, "v"))));
-        member.write(NAMES[..3].iter().map(|name| delete(name)));
-        if NAMES.len() <= TXN_KEYS_MAX.get() {
-            assert_eq!(member.run::<Undo>(&undo).expect(1, "changed again since").skipped(), NAMES[..3]);
-            return;
-        }
-        member.run::<Undo>(&format!("{undo} --dry-run")).expect(0, "5 deleted");
-        for operation in [put("a/1", "again"), put("a/2", "other"), delete("d")] {
-            member.write([operation]);
-        }
-        let conflicts = ["a/1", "a/2", "d"];
-        assert_eq!(member.run::<Undo>(&undo).expect(1, "3 keys").skipped(), conflicts);
-        member.run::<Undo>(&(undo + &exclude(&conflicts))).expect(0, "3 deleted");
-        assert!(member.keys().keys().eq(["a/1", "a/2"]));
-    });
+    let undo = format!("{} --yes", member.write(NAMES.map(|name| put(name, "v"))));
+    member.write(NAMES[..3].iter().map(|name| delete(name)));
+    assert_eq!(member.run::<Undo>(&undo).expect(1, "changed again since").skipped(), NAMES[..3]);
+    member.write(NAMES[3..].iter().map(|name| delete(name)));
+
+    // With these keys, the first batch ends after the first three names.
+    let numbers = Vec::from_iter((3..TXN_KEYS_MAX.normal).map(|number| number.to_string()));
+    let names = || numbers.iter().map(String::as_str).chain(NAMES);
+    let undo = format!("{} --yes", member.write(names().map(|name| put(name, "v"))));
+    member.write(names().take(TXN_KEYS_MAX.normal).map(delete));
+    member.run::<Undo>(&format!("{undo} --dry-run")).expect(0, "5 deleted");
+    for operation in [put("a/1", "again"), put("a/2", "other"), delete("d")] {
+        member.write([operation]);
+    }
+    let conflicts = ["a/1", "a/2", "d"];
+    assert_eq!(member.run::<Undo>(&undo).expect(1, "3 keys").skipped(), conflicts);
+    member.run::<Undo>(&(undo + &exclude(&conflicts))).expect(0, "3 deleted");
+    assert!(member.keys().keys().eq(["a/1", "a/2"]));
 }
 
 #[test]
