@@ -18,12 +18,19 @@ use crate::{Config, Join, PeerUrl};
 /// The data directory of a start without flags.
 pub const DEFAULT_DIR: &str = "raftkv-default";
 
+/// Returns the same path in a form that no program takes for a flag.
+pub fn without_leading_dash(path: &Path) -> PathBuf {
+    let has_dash = path.as_os_str().as_encoded_bytes().starts_with(b"-");
+    if has_dash { Path::new(".").join(path) } else { path.to_owned() }
+}
+
 impl Config {
     /// Returns `--data-dir` or its default, which depends on the contents of the working directory.
     pub fn data_dir(&self) -> PathBuf {
         // A broken link counts as existing, because its volume may not be mounted yet.
         let exists = |dir: &Path| dir.symlink_metadata().is_ok();
-        self.data_dir.clone().unwrap_or_else(|| self.default_data_dir(exists))
+        // Many errors suggest a command with this path.
+        self.data_dir.as_deref().map_or_else(|| self.default_data_dir(exists), without_leading_dash)
     }
 
     fn default_data_dir(&self, exists: impl Fn(&Path) -> bool) -> PathBuf {

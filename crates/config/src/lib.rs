@@ -29,7 +29,7 @@ pub use raftkv_log::{ClientUrl, Member, PeerUrl};
 use raftkv_log::{Durability, MemberId, Options, SnapshotPolicy, Startup, Tls, URLS_MAX};
 
 pub use self::backups::BackupFlags;
-pub use self::data_dir::DEFAULT_DIR;
+pub use self::data_dir::{DEFAULT_DIR, without_leading_dash};
 pub use self::etcd::{DropIn, EtcdFlags};
 pub use self::file::{empty_file_error, excerpt, read_text as read_configuration_file};
 use self::kind::Declare;

@@ -8,7 +8,7 @@ use std::process::Stdio;
 use raftkv_test_support::shell::Shell;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::harness::{Cluster, KillOnDrop, raftkv, run, wait_for};
+use crate::harness::{Cluster, KillOnDrop, free_port, raftkv, run, wait_for};
 
 #[test]
 fn forgotten_prefix_gets_a_hint() {
@@ -158,4 +158,10 @@ fn suggested_path_is_not_taken_for_a_flag() {
     shell.write("-txn", "{}");
     shell.must_fail("txn -- -txn", 2, &["--file ./-txn"]);
     shell.must_run("txn --file ./-txn");
+
+    fs::create_dir_all(shell.dir.join("-etcd/member/snap")).unwrap();
+    shell.write("-etcd/member/snap/db", "");
+    let advice = ["restore ./-etcd/member/snap/db --data-dir ./-etcd", "mv ./-etcd/member ./-etcd/"];
+    let ports = format!("--port {} --cluster http://127.0.0.1:{}", free_port(), free_port());
+    shell.must_fail(&format!("--data-dir=-etcd {ports}"), 2, &advice);
 }

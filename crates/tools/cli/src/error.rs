@@ -6,6 +6,7 @@ use std::path::Path;
 
 use raftkv_base::message::{printable, quote};
 use raftkv_client::{Error, HandshakeFailure};
+use raftkv_config::without_leading_dash;
 
 pub const FAILED: u8 = 1;
 pub const USAGE: u8 = 2;
@@ -175,9 +176,7 @@ pub fn succeed(result: impl Display) -> Result<()> {
 
 /// Returns a path as one word of a suggested command, which no program takes for a flag.
 pub fn quote_path(path: impl AsRef<Path>) -> String {
-    let path = path.as_ref();
-    let has_dash = path.as_os_str().as_encoded_bytes().starts_with(b"-");
-    if has_dash { quote(Path::new(".").join(path)) } else { quote(path) }
+    quote(without_leading_dash(path.as_ref()))
 }
 
 /// Prints a message to stderr, after the program name. It takes one line, even if it quotes a name
