@@ -77,6 +77,9 @@ fn flattened_copy_restores_with_its_archive() {
     for command in ["export", "history"] {
         shell.must_fail(&format!("{command} --from incomplete"), 3, &["no archive files"]);
     }
+    let listed = shell.must_run("list-backups incomplete");
+    let (timeline, _) = listed.split_once('\t').unwrap();
+    shell.must_run(&format!("delete-backups incomplete --timeline {timeline} --yes"));
 }
 
 #[test]
@@ -85,6 +88,14 @@ fn link_to_an_hour_names_the_whole_target() {
     schedule(&mut cluster, &[]);
     let archive = PathBuf::from(put_archived(&cluster.nodes[0], "k", "v"));
     let shell = Shell::new(&cluster);
-    symlink(archive.parent().unwrap(), shell.dir.join("latest")).unwrap();
+    cluster.nodes[0].stop();
+    let hour = archive.parent().unwrap();
+    symlink(hour, shell.dir.join("latest")).unwrap();
     shell.must_fail("restore latest --data-dir new", 1, &["only a part of the backups"]);
+
+    // The hour itself may be a link to another disk.
+    let moved = shell.dir.join("moved");
+    fs::rename(hour, &moved).unwrap();
+    symlink(&moved, hour).unwrap();
+    shell.must_fail(&format!("restore {} --data-dir new", text(hour)), 1, &["only a part of the backups"]);
 }

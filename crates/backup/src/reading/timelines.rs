@@ -22,13 +22,11 @@ pub async fn find(target: &Target, wanted: Option<ClusterTimeline>) -> Result<Ve
     Ok(catalogs)
 }
 
-/// Like [`find`], but fails with a list of the timelines unless there is exactly one. It also
-/// fails for a copy that has left the archive behind.
+/// Like [`find`], but fails with a list of the timelines unless there is exactly one.
 pub async fn choose(target: &Target, wanted: Option<ClusterTimeline>) -> Result<Catalog<'_>, Error> {
     let url = target.url("");
     let mut catalogs = find(target, wanted).await?;
     match (catalogs.len(), wanted) {
-        (1, _) if catalogs[0].listing.lacks_archive() => Err(Error::NoArchive(url)),
         (1, _) => Ok(catalogs.remove(0)),
         (0, None) => Err(Error::NoBackups(url)),
         (0, Some(id)) => {
@@ -37,6 +35,19 @@ pub async fn choose(target: &Target, wanted: Option<ClusterTimeline>) -> Result<
         }
         (count, _) => Err(Error::SeveralTimelines { url, count, list: describe(&catalogs) }),
     }
+}
+
+/// Like [`choose`], but also fails for a copy that has left the archive behind.
+pub(crate) async fn choose_to_read(target: &Target, wanted: Option<ClusterTimeline>) -> Result<Catalog<'_>, Error> {
+    let mut catalog = choose(target, wanted).await?;
+    // The recent hours of an idle cluster have no archive file either.
+    while catalog.listing.lacks_archive() {
+        if catalog.is_complete() {
+            return Err(Error::NoArchive(target.url("")));
+        }
+        catalog.extend().await?;
+    }
+    Ok(catalog)
 }
 
 /// Returns a paragraph for each timeline, each preceded by an empty line. This reads no backup, so

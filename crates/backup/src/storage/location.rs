@@ -59,13 +59,7 @@ impl Location {
     /// Fails for an archive file or the directory of an hour, which only their whole target can
     /// restore. Read as a target, that directory would lack the writes of the later hours.
     pub(crate) fn reject_part_of_target(&self) -> Result<(), Error> {
-        let url = match self {
-            // A link or `..` may lead to an hour.
-            Location::Path(path) if path.is_dir() => {
-                path.canonicalize().map_err(|error| Error::file("open", path, error))?.display().to_string()
-            }
-            Location::Path(_) | Location::S3(_) => self.to_string(),
-        };
+        let url = self.to_string();
         let path = url.trim_end_matches('/');
         let hour = match path.rsplit_once('/') {
             Some((directory, _)) if FileName::from_url(path).is_some_and(|name| name.is_archive()) => directory,
@@ -76,6 +70,18 @@ impl Location {
                 Err(Error::PartOfTarget { url: path.to_owned(), target: format!("{target}/") })
             }
             _ => Ok(()),
+        }
+    }
+
+    /// Like [`Location::reject_part_of_target`], for the directory that links and `..` lead to. This
+    /// blocks on a hung disk.
+    pub(crate) fn reject_link_to_part(&self) -> Result<(), Error> {
+        match self {
+            Location::Path(path) if path.is_dir() => {
+                let resolved = path.canonicalize().map_err(|error| Error::file("open", path, error))?;
+                Location::Path(resolved).reject_part_of_target()
+            }
+            Location::Path(_) | Location::S3(_) => Ok(()),
         }
     }
 

@@ -52,6 +52,14 @@ impl Target {
         })
     }
 
+    /// Opens a target that the user has passed to a command. A member uses [`Target::open`], which
+    /// never waits for the disk.
+    pub async fn open_for_command(location: &Location, notify: fn(String)) -> Result<Self, Error> {
+        let target = Target::open(location, Retries::Long(notify)).await?;
+        location.reject_link_to_part()?;
+        Ok(target)
+    }
+
     /// Returns the URL or the path of a backup, as `raftkv restore` takes it.
     pub fn url(&self, path: &str) -> String {
         dispatch!(self, |storage| storage.url(path))

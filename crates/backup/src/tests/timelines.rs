@@ -115,6 +115,28 @@ async fn old_timeline_is_found_without_a_live_claim() {
 }
 
 #[tokio::test]
+async fn flat_copy_of_an_idle_cluster_has_its_archive_in_earlier_hours() {
+    let files = Files::new();
+    files.backup(10);
+    let archives = files.archives(10..=12);
+    files.backup_of(at(12), 9000);
+    let root = files.directory.path();
+    for hour in Vec::from_iter(root.read_dir().unwrap()) {
+        for file in hour.unwrap().path().read_dir().unwrap().map(Result::unwrap) {
+            fs::rename(file.path(), root.join(file.file_name())).unwrap();
+        }
+    }
+    let claims = vec![TimelineClaim { newest_since: Time(9000 * MINUTE), ..claim(Timeline::default(), 1) }];
+    Timelines { claims }.write(&files.target, cluster_id()).await.unwrap();
+    assert_eq!(files.plan_newest().await.unwrap(), [12]);
+
+    for name in archives {
+        files.remove(name.file_name());
+    }
+    assert_fails(files.plan_newest().await, "no archive files");
+}
+
+#[tokio::test]
 async fn timelines_without_claims_need_the_flag() {
     let (files, _) = with_copy(4).await;
     files.write(format!("raftkv-{}.timelines", cluster_id()), "{corrupt");

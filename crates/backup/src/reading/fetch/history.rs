@@ -19,7 +19,7 @@ use crate::listing::file_run::FileRun;
 use crate::reading::timelines;
 use crate::storage::location::Location;
 use crate::storage::target::Target;
-use crate::{Error, Listing, Retries};
+use crate::{Error, Listing};
 
 /// A part of the archive's history.
 pub enum Archived {
@@ -50,8 +50,8 @@ impl Fetch<'_> {
         is_wanted: &dyn Fn(&[u8]) -> bool,
     ) -> impl Stream<Item = Result<Archived, Error>> {
         async_stream::try_stream! {
-            let target = Target::open(location, Retries::Long(self.notify)).await?;
-            let mut catalog = timelines::choose(&target, self.timeline).await?;
+            let target = Target::open_for_command(location, self.notify).await?;
+            let mut catalog = timelines::choose_to_read(&target, self.timeline).await?;
             let after = self.list_since(&mut catalog, since.unwrap_or(Moment::Revision(1))).await?;
             // The newest revision that has not been returned yet.
             let mut next = newest_revision(&catalog.listing);
@@ -140,8 +140,8 @@ impl Fetch<'_> {
         after: u64,
         mut visit: impl FnMut(&[u8], u64),
     ) -> Result<u64, Error> {
-        let target = Target::open(location, Retries::Long(self.notify)).await?;
-        let mut catalog = timelines::choose(&target, self.timeline).await?;
+        let target = Target::open_for_command(location, self.notify).await?;
+        let mut catalog = timelines::choose_to_read(&target, self.timeline).await?;
         self.list_since(&mut catalog, Moment::Revision(after)).await?;
         loop {
             match self.visit_chain(&catalog, after, &mut visit).await {

@@ -67,11 +67,12 @@ enum RestoreSource<'a> {
 impl<'a> RestoreSource<'a> {
     async fn resolve(location: &'a Location, notify: fn(String)) -> Result<Self, Error> {
         location.reject_part_of_target()?;
-        let retries = Retries::Long(notify);
         Ok(match location {
-            Location::Path(path) if path.is_dir() => RestoreSource::Target(Target::open(location, retries).await?),
+            Location::Path(path) if path.is_dir() => {
+                RestoreSource::Target(Target::open_for_command(location, notify).await?)
+            }
             Location::Path(path) => RestoreSource::File(path),
-            Location::S3(url) => match Bucket::resolve(url, retries).await? {
+            Location::S3(url) => match Bucket::resolve(url, Retries::Long(notify)).await? {
                 (bucket, Some(key)) => RestoreSource::Object(bucket, key),
                 (bucket, None) => RestoreSource::Target(Target::Bucket(bucket)),
             },
@@ -103,7 +104,7 @@ impl Fetch<'_> {
             self.replay(target, &backup, &mut state, &|_| false, drop).await?;
             Ok(Fetched::State(Box::new(state)))
         };
-        self.read_chain(&mut timelines::choose(target, self.timeline).await?, load).await
+        self.read_chain(&mut timelines::choose_to_read(target, self.timeline).await?, load).await
     }
 
     /// Downloads the archive files of a backup, and applies them to its state. Visits the changes
@@ -131,7 +132,7 @@ impl Fetch<'_> {
                     let archives = self.download(&target, &backup.archives).await?;
                     Ok(LocalChain { backup, archives })
                 };
-                self.read_chain(&mut timelines::choose(&target, self.timeline).await?, download).await
+                self.read_chain(&mut timelines::choose_to_read(&target, self.timeline).await?, download).await
             }
             RestoreSource::File(path) => self.single_file(LocalFile { url: path.to_owned(), copy: None }),
             RestoreSource::Object(bucket, key) => {

@@ -111,7 +111,7 @@ impl Backup {
         let mut shown = typed.clone();
         let is_directory = resolved.is_dir() || typed.as_os_str().as_encoded_bytes().ends_with(b"/");
         let directory = if is_directory { &resolved } else { resolved.parent().expect("a file is in a directory") };
-        let target = Target::open(&Location::Path(directory.to_owned()), Retries::Long(warn)).await?;
+        let target = Target::open_for_command(&Location::Path(directory.to_owned()), warn).await?;
         self.check_plaintext(&target, recipients).await?;
 
         let (mut file, header) = if is_directory {

@@ -5,7 +5,7 @@ use std::slice;
 
 use bytesize::ByteSize;
 use clap::Args;
-use raftkv_backup::{ClusterTimeline, Deleted, Location, Retries, Target, delete_timeline, timelines};
+use raftkv_backup::{ClusterTimeline, Deleted, Location, Target, delete_timeline, timelines};
 use raftkv_base::counted;
 
 use crate::client::block_on;
@@ -45,7 +45,7 @@ impl DeleteBackups {
     }
 
     async fn delete(&self, location: &Location) -> Result<()> {
-        let target = Target::open(location, Retries::Long(warn)).await?;
+        let target = Target::open_for_command(location, warn).await?;
         let timeline = timelines::choose(&target, Some(self.timeline)).await?;
         warn_in_lines(format_args!(
             "this deletes all scheduled and manual backups of:{}\n",

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use bytesize::ByteSize;
 use clap::Args;
-use raftkv_backup::{Catalog, DamagedFiles, ListedFile, Location, Retries, Target, timelines};
+use raftkv_backup::{Catalog, DamagedFiles, ListedFile, Location, Target, timelines};
 use serde_json::json;
 
 use super::{CommandError, Printer, Result};
@@ -40,7 +40,7 @@ impl ListBackups {
 }
 
 async fn list(location: &Location, out: &mut Printer) -> Result<()> {
-    let target = Target::open(location, Retries::Long(warn)).await?;
+    let target = Target::open_for_command(location, warn).await?;
     let mut catalogs = timelines::find(&target, None).await?;
     for catalog in &mut catalogs {
         catalog.list_all().await?;
