@@ -105,6 +105,28 @@ fn debian_machines_start_in_three_zones() {
     must_be_private(&cluster);
 }
 
+#[test]
+fn debian_machine_with_docker_can_grow() {
+    let Some(mut cluster) = machines_with_public_addresses(&[]) else { return };
+    cluster.nodes.truncate(2);
+    publish_names(&cluster, "");
+    for (number, node) in cluster.nodes.iter_mut().enumerate() {
+        shell_on(node, "ip link add docker0 up type bridge; ip address add 172.17.0.1/16 dev docker0");
+        shell_on(node, "ip link add guest up master docker0 type veth peer inside; ip link set inside up");
+        resolve_own_name_to(node, &["127.0.1.1"]);
+        node.add_flag(&format!("--advertise-peer=http://kv-{number}:9021"));
+        if number > 0 {
+            node.add_flag("--join=http://kv-0:9021");
+        }
+    }
+    for node in &mut cluster.nodes {
+        node.start();
+        node.wait_ready();
+    }
+    cluster.wait_voter(2);
+    must_be_private(&cluster);
+}
+
 /// A single Debian machine grows, gets a standby on the internet, and restarts.
 #[test]
 fn standby_changes_no_listen_address() {

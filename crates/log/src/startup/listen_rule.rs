@@ -15,6 +15,9 @@ use std::net::IpAddr;
 
 use raftkv_net::Interface;
 
+/// How container engines and hypervisors start the names of the bridges for their guests.
+const GUEST_BRIDGES: &[&str] = &["cni", "docker", "flannel", "incusbr", "lxcbr", "lxdbr", "podman", "virbr"];
+
 /// An address of another voter, and the address from which the kernel would connect to it.
 #[derive(Debug, Clone, Copy)]
 pub struct Route {
@@ -54,7 +57,7 @@ impl Facts<'_> {
         let mut chosen = BTreeSet::from_iter(self.most_used(IpAddr::is_ipv4));
         chosen.extend(self.most_used(IpAddr::is_ipv6));
         chosen.extend(self.named().filter(|ip| is_private(*ip) && !self.is_contradicted(*ip)));
-        let only_private = self.private_addresses().filter(|ip| !self.has_private_address_outside(*ip)).min();
+        let only_private = self.only_private_network();
         if chosen.is_empty() && is_alone && self.named().next().is_some() {
             // The name is public. If a provider's hosts file says so, new members come by the
             // private network.
@@ -145,6 +148,13 @@ impl Facts<'_> {
         self.own.iter().copied().any(is_private) && !self.has_public_name()
     }
 
+    /// Returns an address on the only private network by which other machines can come.
+    fn only_private_network(&self) -> Option<IpAddr> {
+        let interfaces = Vec::from_iter(self.interfaces.iter().filter(|one| !is_guest_bridge(&one.name)).cloned());
+        let host = Facts { interfaces: &interfaces, ..*self };
+        host.private_addresses().filter(|ip| !host.has_private_address_outside(*ip)).min()
+    }
+
     fn private_addresses(&self) -> impl Iterator<Item = IpAddr> {
         self.interfaces.iter().map(|interface| interface.address).filter(|ip| is_private(*ip))
     }
@@ -179,6 +189,13 @@ fn shares_subnet(interfaces: &[Interface], own: IpAddr, other: IpAddr) -> bool {
 /// A wrong netmask must not make a public address the neighbor of a private one.
 fn is_neighbor(interface: &Interface, ip: IpAddr) -> bool {
     interface.is_in_subnet(ip) && is_private(interface.address) == is_private(ip)
+}
+
+/// Returns whether an interface leads only to this machine's containers or virtual machines.
+fn is_guest_bridge(name: &str) -> bool {
+    // Docker names a further bridge after the ID of its network. A name like `br-lan` is not Docker's.
+    let is_network_id = |id: &str| id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+    GUEST_BRIDGES.iter().any(|prefix| name.starts_with(prefix)) || name.strip_prefix("br-").is_some_and(is_network_id)
 }
 
 /// Returns whether the internet has no route to an address, other than loopback.

@@ -20,6 +20,7 @@ pub fn source_address(ip: IpAddr) -> Option<IpAddr> {
 /// One address of a network interface, with its subnet.
 #[derive(Debug, Clone)]
 pub struct Interface {
+    pub name: String,
     pub address: IpAddr,
     pub prefix_bits: u8,
 }
@@ -43,7 +44,7 @@ pub fn interfaces() -> io::Result<Vec<Interface>> {
             IfAddr::V4(address) => address.prefixlen,
             IfAddr::V6(address) => address.prefixlen,
         };
-        Interface { address: found.ip(), prefix_bits }
+        Interface { address: found.ip(), name: found.name, prefix_bits }
     };
     Ok(if_addrs::get_if_addrs()?.into_iter().map(convert).collect())
 }

@@ -9,6 +9,7 @@ const BOTH: &str = "203.0.113.7/24 10.1.0.7/24";
 const TWO_NETWORKS: &str = "10.1.0.7/24 10.8.0.7/24";
 const DUAL_STACK: &str = "10.1.0.7/24 2001:db8::7/64";
 const TAILSCALE: &str = "203.0.113.7/24 100.64.0.7/10";
+const DOCKER: &str = "203.0.113.7/24 10.1.0.7/24 docker0=172.17.0.1/16 br-3f9c0a1b7d2e=172.18.0.1/16";
 
 const DEBIAN: &str = "127.0.1.1";
 
@@ -17,11 +18,12 @@ fn addresses(list: &str) -> Vec<IpAddr> {
 }
 
 fn interfaces(machine: &str) -> Vec<Interface> {
-    let parse = |(address, bits): (&str, &str)| Interface {
-        address: address.parse().unwrap(),
-        prefix_bits: bits.parse().unwrap(),
+    let parse = |text: &str| {
+        let (name, subnet) = text.split_once('=').unwrap_or(("eth0", text));
+        let (address, bits) = subnet.split_once('/').unwrap();
+        Interface { name: name.to_owned(), address: address.parse().unwrap(), prefix_bits: bits.parse().unwrap() }
     };
-    machine.split(' ').chain(["127.0.0.1/8"]).map(|text| parse(text.split_once('/').unwrap())).collect()
+    machine.split(' ').chain(["lo=127.0.0.1/8"]).map(parse).collect()
 }
 
 fn format(addresses: impl IntoIterator<Item = IpAddr>) -> String {
@@ -121,6 +123,10 @@ fn name_decides_if_no_voter_resolves() {
         ("single member at a provider", BOTH, "203.0.113.7", &[], "10.1.0.7 203.0.113.7"),
         ("Debian", BOTH, DEBIAN, &[], "10.1.0.7"),
         ("Debian with a floating address", FLOATING, DEBIAN, &[""], "10.1.0.7"),
+        ("Debian with Docker", DOCKER, DEBIAN, &[], "10.1.0.7"),
+        ("provider with Docker", DOCKER, "203.0.113.7", &[], "10.1.0.7 203.0.113.7"),
+        ("Debian on a bridge", "br-lan=10.1.0.7/24 virbr0=192.168.122.1/24", DEBIAN, &[], "10.1.0.7"),
+        ("Docker is the only private network", "203.0.113.7/24 docker0=172.17.0.1/16", DEBIAN, &[], ""),
         ("Debian on two networks", TWO_NETWORKS, DEBIAN, &[], ""),
         ("Debian on the internet", PUBLIC, DEBIAN, &[], ""),
         ("behind NAT", ONE_INTERFACE, "10.77.0.1", &[], ""),
