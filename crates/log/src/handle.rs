@@ -456,9 +456,9 @@ impl<S: StateMachine> Handle<S> {
         url.to_url(self.tls.secures(Port::Peer))
     }
 
-    /// Returns whether the peer port has TLS.
-    pub fn has_peer_tls(&self) -> bool {
-        self.tls.secures(Port::Peer)
+    /// Returns whether the peer port or the client port has TLS.
+    pub fn has_tls(&self) -> bool {
+        self.tls.secures(Port::Peer) || self.tls.secures(Port::Client)
     }
 
     /// Returns this member's discovery report. A service that serves it as JSON at

@@ -38,7 +38,7 @@ pub enum Rule {
     Probe,
     /// Any user, or any client while authentication is off.
     User,
-    /// Like `User` if the members have TLS, and otherwise like `Anyone`.
+    /// Like `User` if the member has TLS on any port, and otherwise like `Anyone`.
     Joiner,
 }
 

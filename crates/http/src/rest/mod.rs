@@ -108,7 +108,7 @@ async fn authorize<'c>(
     }
     match rule {
         Rule::Anyone | Rule::Probe => Ok(Cow::Borrowed(&client.caller)),
-        Rule::Joiner if !client.api.service.has_peer_tls() => Ok(Cow::Borrowed(&client.caller)),
+        Rule::Joiner if client.api.service.is_discovery_open() => Ok(Cow::Borrowed(&client.caller)),
         Rule::User | Rule::Joiner => Ok(client.authorize(authorization, Requirement::User).await?),
     }
 }

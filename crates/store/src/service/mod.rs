@@ -328,9 +328,12 @@ impl Service {
         Ok(())
     }
 
-    /// Returns whether the members connect to each other with TLS.
-    pub fn has_peer_tls(&self) -> bool {
-        self.log.has_peer_tls()
+    /// Returns whether the discovery report needs no credentials.
+    ///
+    /// Without TLS, a machine that joins has none, and the peer port gives the same report to anyone.
+    /// A client port with TLS may face a wider network than the peer port, so it requires a user.
+    pub fn is_discovery_open(&self) -> bool {
+        !self.log.has_tls()
     }
 
     /// Returns the term and the leader that this member knows.

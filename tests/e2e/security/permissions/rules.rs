@@ -34,7 +34,7 @@ fn discovery_needs_a_user_if_members_have_tls() {
 
 #[test]
 fn every_http_route_has_an_access_rule() {
-    // Discovery needs a user only if the members have TLS.
+    // Discovery needs a user only if a port has TLS.
     const ANONYMOUS: [&str; 8] = [
         "GET /health",
         "GET /livez",

@@ -11,7 +11,7 @@ use tempfile::TempDir;
 
 use super::client::Https;
 use super::{give_secret, peer_urls};
-use crate::harness::{Cluster, Node, free_port, wait_for};
+use crate::harness::{Cluster, Node, free_port, raftkv, request, stdout_of, wait_for};
 use crate::requirements::require_loopback_addresses;
 
 /// The peer port's response to a certificate from its CA that names no member's host.
@@ -161,6 +161,24 @@ fn join_at_only_tls_port_names_the_peer_url() {
     let new = cluster.new_machine(0);
     cluster.nodes.iter_mut().for_each(Node::start);
     cluster.nodes[new].wait_logged("join through the peer URL", 1);
+}
+
+/// The client port may face the internet, while the members use plaintext on a private network.
+#[test]
+fn discovery_needs_a_user_if_only_clients_have_tls() {
+    let (pki, mut cluster, port) = (Pki::new(), Cluster::new(1), free_port());
+    let KeyFiles { certificate, key } = pki.files("server");
+    let (node, plain) = (&mut cluster.nodes[0], format!("127.0.0.1:{port}"));
+    node.set_flags(&["--tls-cert", certificate.to_str().unwrap(), "--tls-key", key.to_str().unwrap()]);
+    node.add_flag(&format!("--listen-plain={plain}"));
+    node.start();
+    let status = || request("GET", port, "/v1/discovery", b"").map(|response| response.status).ok();
+    wait_for("the report", || (status() == Some(200)).then_some(()));
+    for line in ["user add root", "user grant root root", "auth enable"] {
+        let mut command = raftkv(&Vec::from_iter(line.split(' ').chain(["--endpoints", &plain])));
+        stdout_of(command.env("RAFTKV_NEW_PASSWORD", "password"));
+    }
+    assert_eq!(status(), Some(401));
 }
 
 /// The impostor could otherwise answer that the member was removed.

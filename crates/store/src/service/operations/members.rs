@@ -86,11 +86,8 @@ impl<'a> Session<'a> {
     }
 
     /// Returns what a new member needs to find the cluster. It needs no quorum.
-    ///
-    /// Without TLS between the members, a machine that joins has no credentials, and the peer port
-    /// gives the same report to anyone. So only a cluster with TLS requires a user.
     pub async fn discovery_report(&self) -> Result<VersionedReport> {
-        if self.service.log.has_peer_tls() {
+        if !self.service.is_discovery_open() {
             self.authorize(Requirement::User).await?;
         }
         Ok(self.now(self.service.log.report().await.map(VersionedReport::from)?))
