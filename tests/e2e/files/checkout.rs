@@ -66,6 +66,22 @@ fn subdirectory_is_checked_unless_git_ignores_it() {
     assert_eq!(keys(&shell), "page ");
 }
 
+/// A container can have a worktree without its repository.
+#[test]
+fn checkout_that_git_cannot_read_needs_consent() {
+    if !require_program("git") {
+        return;
+    }
+    let cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster);
+    let worktree = [(".git", "gitdir: /nonexistent\n"), (".gitignore", ".env\n"), ("config/.env", "secret")];
+    write_files(&shell.dir.join("site"), &files(&worktree));
+    for push in [PUSH, "import --files site/config --prefix web/"] {
+        shell.must_fail(push, 3, &["git cannot read the repository", "--include-ignored"]);
+    }
+    shell.must_run(&format!("{PUSH} --include-ignored"));
+}
+
 #[test]
 fn lfs_pointer_never_replaces_its_file() {
     let cluster = Cluster::start(1);

@@ -60,7 +60,11 @@ fn is_part_of_checkout(root: &Path) -> io::Result<bool> {
             _ => Err(failure(directory, &output)),
         };
     }
-    Ok(false)
+    // For example, a worktree is mounted in a container without its repository.
+    match root.ancestors().find(|directory| directory.join(".git").exists() && directory.join(".gitignore").exists()) {
+        Some(directory) => Err(io::Error::other(format!("git cannot read the repository of {}", quote(directory)))),
+        None => Ok(false),
+    }
 }
 
 /// Returns whether `directory` is the top of a checkout. A copied submodule has a `.git` that leads
