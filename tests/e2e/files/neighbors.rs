@@ -89,7 +89,7 @@ fn links_in_the_directory_are_never_followed() {
     push(&shell, &[("e/changed", "3")]);
     let (code, log) =
         run_once(&cluster, raftkv(&[]), &["--check", "mv config/e moved; ln -s ../outside config/e; false"]);
-    assert_eq!((code, read_files(&outside).unwrap()), (Some(6), theirs), "{log}");
+    assert_eq!((code, read_files(&outside).unwrap()), (Some(1), theirs), "{log}");
 }
 
 /// The watcher deletes its unfinished files, which it must not look for in another program's directory.

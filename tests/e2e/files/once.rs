@@ -28,6 +28,24 @@ fn exit_code_tells_current_from_whole_and_unusable() {
 }
 
 #[test]
+fn directory_with_a_deleted_file_is_not_whole() {
+    let mut cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster);
+    push(&shell, &[("a", "1"), ("d/b", "1")]);
+    let watcher = Watcher::start(&cluster, &[]);
+    watcher.wait_logged("has 2 files");
+    fs::remove_dir_all(shell.dir.join("config/d")).unwrap();
+    shell.must_fail(&format!("{ONCE} --timeout 200ms"), 3, &["another `raftkv watch`"]);
+    drop(watcher);
+    shell.must_fail(&format!("{ONCE} --check false"), 1, &["rejected"]);
+
+    cluster.nodes[0].kill();
+    assert_eq!(shell.run(&format!("{ONCE} --timeout 200ms")).0, Some(3));
+    write_files(&shell.dir.join("config"), &files(&[("d/b", "a manual fix")]));
+    assert_eq!(shell.run(&format!("{ONCE} --timeout 200ms")).0, Some(6));
+}
+
+#[test]
 fn export_fills_a_volume_and_leaves_no_state() {
     let cluster = Cluster::start(1);
     let shell = Shell::new(&cluster);

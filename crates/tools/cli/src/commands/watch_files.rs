@@ -109,17 +109,18 @@ async fn update_once(updater: &mut Updater<'_>, directory: &Path, snapshot: Resu
         Ok(snapshot) => match updater.update(snapshot).await {
             Ok(counts) => {
                 updater.run_command().await.map_err(CommandError::Failed)?;
-                if counts.skipped == 0 {
-                    return Ok(());
-                }
-                CommandError::Failed(format!("it lacks {}", counted(counts.skipped, "key")))
+                return match counts.skipped {
+                    0 => Ok(()),
+                    keys => Err(stale(directory, &format!("it lacks {}", counted(keys, "key")))),
+                };
             }
             Err(Failure::Refused(error)) => return Err(unusable(directory, &error)),
             Err(Failure::Rejected(why)) => CommandError::Failed(why),
             Err(Failure::Temporary(why)) => CommandError::File(why),
         },
     };
-    Err(if updater.is_whole() { stale(directory, &without_outcome(&error)) } else { error })
+    let is_whole = updater.is_whole().await.map_err(|error| unusable(directory, &error.into()))?;
+    Err(if is_whole { stale(directory, &without_outcome(&error)) } else { error })
 }
 
 /// Handles each new snapshot, and retries what has failed. Returns only if the directory is unusable.

@@ -35,13 +35,6 @@ pub struct Manifest {
     pub files: BTreeMap<SafePath, Entry>,
 }
 
-impl Manifest {
-    /// Returns whether the files are a whole revision.
-    pub fn is_whole(&self) -> bool {
-        self.access.is_some()
-    }
-}
-
 /// A file as the writer has left it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Entry {

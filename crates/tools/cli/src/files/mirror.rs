@@ -77,8 +77,8 @@ impl Mirror {
     }
 
     /// Returns whether the directory has exactly one committed revision.
-    pub fn is_whole(&self) -> bool {
-        matches!(self.phase, Phase::Settled) && self.manifest.as_ref().is_some_and(Manifest::is_whole)
+    pub fn is_whole(&self) -> io::Result<bool> {
+        self.state.is_whole()
     }
 
     /// Returns the notices since the last call. Each skipped key gets only one.

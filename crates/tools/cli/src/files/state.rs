@@ -17,6 +17,7 @@ use std::path::{self, Path, PathBuf};
 
 use raftkv_base::FileLock;
 use raftkv_base::message::quote;
+use rustix::fs::FileType;
 use rustix::process::{getegid, geteuid};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -77,10 +78,7 @@ impl State {
         let lock = match FileLock::exclusive(private.0.clone()) {
             Ok(lock) => lock,
             Err(TryLockError::Error(error)) => return Err(error.into()),
-            Err(TryLockError::WouldBlock) => {
-                let is_whole = load::<Manifest>(&private, MANIFEST)?.is_some_and(|manifest| manifest.is_whole());
-                return Err(Error::Busy { is_whole: is_whole && !private.has(JOURNAL)? });
-            }
+            Err(TryLockError::WouldBlock) => return Err(Error::Busy { is_whole: is_whole(&root, &private)? }),
         };
         let group = if metadata.mode() & SETGID == 0 { getegid().as_raw() } else { metadata.gid() };
         if metadata.gid() != group {
@@ -97,6 +95,11 @@ impl State {
     pub fn is_in_place(&self) -> bool {
         let found = Directory::open(&self.path).and_then(|root| root.child(STATE_DIRECTORY.as_bytes()));
         found.and_then(|found| found.is_same(&self.private)).unwrap_or(false)
+    }
+
+    /// Returns whether the tree has all files of a committed update, and no open one.
+    pub fn is_whole(&self) -> io::Result<bool> {
+        is_whole(&self.root, &self.private)
     }
 
     /// Returns `None` if the file does not exist.
@@ -127,6 +130,20 @@ impl State {
             self.root.sync()
         }
     }
+}
+
+/// Looks for each file, because `rm -r DIR/*` leaves the manifest. An edited file counts, so that a
+/// manual fix during an outage does not keep its service from starting.
+fn is_whole(root: &Directory, private: &Directory) -> io::Result<bool> {
+    let Some(Manifest { access: Some(_), files, .. }) = load(private, MANIFEST)? else { return Ok(false) };
+    for path in files.keys() {
+        match root.locate(path.as_bytes()).and_then(|(parent, name)| parent.status(name)) {
+            Ok(Some(found)) if found.kind != FileType::Directory => {}
+            Err(error) if !is_obstacle(&error) => return Err(at(path.as_path())(error)),
+            Ok(_) | Err(_) => return Ok(false),
+        }
+    }
+    Ok(!private.has(JOURNAL)?)
 }
 
 fn load<T: DeserializeOwned>(private: &Directory, name: &[u8]) -> io::Result<Option<T>> {

@@ -2,6 +2,7 @@
 //! while they run.
 
 use std::ffi::OsString;
+use std::io;
 use std::path::Path;
 use std::pin::pin;
 use std::process::{Command, Stdio};
@@ -60,8 +61,8 @@ impl<'a> Updater<'a> {
         Updater { mirror, stop, directory, check, command, running, is_accepted: false, unannounced: None }
     }
 
-    pub fn is_whole(&self) -> bool {
-        lock(&self.mirror).is_whole()
+    pub async fn is_whole(&self) -> io::Result<bool> {
+        self.with_mirror(|mirror| mirror.is_whole()).await
     }
 
     /// Gives the directory the files of a snapshot, and keeps them if they pass the check.
