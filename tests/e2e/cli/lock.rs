@@ -139,6 +139,7 @@ fn job_is_killed_without_its_lock_or_its_parent() {
     let (key, _) = released.acquired();
     assert!(block_on(cluster.nodes[0].client().delete(key, None)).unwrap());
     assert_eq!(released.ended(), Some(5));
+    assert!(block_on(cluster.nodes[0].client().leases()).unwrap().is_empty(), "the lease could get the lock again");
 
     let mut orphan = Job::start(&cluster, "30s");
     orphan.acquired();

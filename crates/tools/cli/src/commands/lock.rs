@@ -121,12 +121,16 @@ impl ClientCommand for Lock {
             }
             Err(error) => Err(error),
         };
-        if matches!(outcome, Err(CommandError::LockLost(_))) {
+        // The renewals have failed, so a revocation would only delay the exit.
+        if matches!(&outcome, Err(CommandError::LockLost(error)) if !matches!(error, Error::NotFound(_))) {
             return outcome;
         }
 
-        if let Err(error) = client.revoke(lease).await {
-            warn(format_args!("cannot release the lock, so it expires with its lease: {error}"));
+        // Revoke the lease even if the lock's key is gone. A hung member may still have a copy of the
+        // lock request, which could otherwise acquire the lock again.
+        match client.revoke(lease).await {
+            Ok(()) | Err(Error::NotFound(_)) => {}
+            Err(error) => warn(format_args!("cannot release the lock, so it expires with its lease: {error}")),
         }
         outcome
     }
