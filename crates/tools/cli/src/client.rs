@@ -83,8 +83,8 @@ pub struct ConnectionArgs {
     /// Comma-separated client URLs of members. RAFTKV_ENDPOINTS sets them for all commands except
     /// bench
     ///
-    /// If an endpoint fails, the client tries the next. The default scheme is http://. It is
-    /// https:// if you use a secret or a certificate, or send a password or a token to another
+    /// If an endpoint fails or hangs, the client tries another. The default scheme is http://. It
+    /// is https:// if you use a secret or a certificate, or send a password or a token to another
     /// machine.
     #[arg(long, global = true, env = "RAFTKV_ENDPOINTS", value_name = "URL,URL")]
     #[arg(additive(has_one_scheme), default_value = DEFAULT_ENDPOINT)]

@@ -1,7 +1,7 @@
 //! Manages users, roles and authentication.
 //!
 //! These requests have no idempotency key, so the server cannot recognize a retry. If the response
-//! to an attempt is lost and the retry is rejected, the result is [`Error::Unknown`].
+//! is lost, the client does not send the request again, and the result is [`Error::Unknown`].
 
 use hyper::Method;
 use raftkv_json_types::{

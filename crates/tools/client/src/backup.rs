@@ -6,17 +6,15 @@ use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::Method;
 use hyper::body::Incoming;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::error::Error;
-use crate::http::{Client, LONG_TIMEOUT};
+use crate::attempt::LONG_TIMEOUT;
+use crate::error::{Error, Reason};
+use crate::http::Client;
 use crate::request::ClientRequest;
 
 /// The download fails if the member sends nothing for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// How often a request that waits for its turn checks that the member still responds.
-const LIVEZ_INTERVAL: Duration = Duration::from_secs(20);
 
 /// A backup download. It is complete once [`Backup::next`] returns `None`.
 #[derive(Debug)]
@@ -32,7 +30,7 @@ impl Client {
     /// Requests a backup from each member in turn, until one sends it.
     ///
     /// A member sends one backup at a time. The request waits for its turn for up to an hour, as
-    /// long as the member responds to `GET /livez`.
+    /// long as the member is ready.
     ///
     /// # Errors
     ///
@@ -41,16 +39,20 @@ impl Client {
     /// that member is unreachable or has no leader.
     pub async fn backup(&self) -> Result<Backup, Error> {
         let request = ClientRequest::new(Method::GET, "/v1/backup");
-        let first = self.current();
-        let connect_timeout = self.attempts().connect_timeout;
+        let hung = |endpoint: usize| request.not_sent(Reason::at(&self.endpoints()[endpoint], "no response"));
+        let mut endpoint = self.liveness.current();
         let mut last = None;
-        for nth in 0..self.endpoints().len() {
-            let connect_by = Instant::now() + connect_timeout;
-            let endpoint = (first + nth) % self.endpoints().len();
+        for _ in self.endpoints() {
+            let since = Instant::now();
+            let mut next = (endpoint + 1) % self.endpoints().len();
             let opened = tokio::select! {
                 biased;
-                opened = self.open(endpoint, &request, connect_by) => opened.map_err(Error::from),
-                error = self.until_unresponsive(endpoint) => Err(error),
+                opened = self.open(endpoint, &request) => opened,
+                winner = self.until_hung(endpoint, since, self.liveness.patience()) => {
+                    next = winner;
+                    Err(hung(endpoint))
+                }
+                () = self.until_idle(endpoint, since) => Err(hung(endpoint)),
                 () = sleep(LONG_TIMEOUT) => Err(request.not_sent("the backup did not begin within an hour; check \
                                                                   whether another client is still downloading a backup \
                                                                   from this member")),
@@ -64,17 +66,17 @@ impl Client {
                 Err(error @ (Error::Unauthenticated(_) | Error::Forbidden(_))) => return Err(error),
                 Err(error) => last = Some(error),
             }
+            endpoint = next;
         }
         Err(last.expect("a client has an endpoint"))
     }
 
-    /// Returns an error once a member no longer responds.
-    async fn until_unresponsive(&self, endpoint: usize) -> Error {
-        loop {
-            sleep(LIVEZ_INTERVAL).await;
-            if let Err(error) = self.send_to(endpoint, ClientRequest::new(Method::GET, "/livez")).await {
-                return error;
-            }
+    /// Waits until a member has passed no probe for [`IDLE_TIMEOUT`]. No other member may have
+    /// passed either, for example because this is the only endpoint.
+    async fn until_idle(&self, endpoint: usize, since: Instant) {
+        let idle_at = || self.liveness.silent_since(endpoint, since) + IDLE_TIMEOUT;
+        while Instant::now() < idle_at() {
+            sleep_until(idle_at()).await;
         }
     }
 }

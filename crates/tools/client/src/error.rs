@@ -56,7 +56,7 @@ pub enum Error {
     #[error("{0}")]
     NotApplied(Reason),
     /// The write may have been applied, or may still be.
-    #[error("{}", .0.as_unknown())]
+    #[error("{}: {}", StatedOutcome::Unknown, .0.without_outcome())]
     Unknown(Reason),
 }
 
@@ -87,6 +87,11 @@ impl Error {
 
     pub(crate) fn unexpected(what: &str) -> Self {
         Error::Unknown(format!("unexpected response from the server: {what}").into())
+    }
+
+    /// Whether the error is the store's result of the request, rather than a refusal to run it.
+    pub(crate) fn is_from_store(&self) -> bool {
+        matches!(self, Error::NotFound(_) | Error::Condition(_) | Error::Compacted(_))
     }
 
     /// Whether another member may serve the request.
@@ -139,8 +144,7 @@ impl Reason {
         Reason { message: format!("{outcome}: {self}").into(), without_outcome: Some(self.message), ..self }
     }
 
-    /// Returns the message without a leading outcome, such as `not applied:`. A server of version
-    /// 0.7 does not send the two separately, so its outcome stays.
+    /// Returns the message without a leading outcome, such as `not applied:`.
     pub fn without_outcome(&self) -> &str {
         self.without_outcome.as_deref().unwrap_or(&self.message)
     }
@@ -148,15 +152,6 @@ impl Reason {
     /// Like [`Reason::without_outcome`], but also without the endpoint whose connection has failed.
     pub fn without_endpoint(&self) -> &str {
         self.without_endpoint.as_deref().unwrap_or(self.without_outcome())
-    }
-
-    /// Returns the message of [`Error::Unknown`].
-    fn as_unknown(&self) -> String {
-        // With this code, the server's message has already stated the outcome.
-        if self.code.as_deref() == Some("outcome_unknown") {
-            return self.to_string();
-        }
-        format!("{}: {}", StatedOutcome::Unknown, self.without_outcome())
     }
 }
 

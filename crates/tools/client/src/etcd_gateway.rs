@@ -6,9 +6,10 @@ use hyper::header::AUTHORIZATION;
 use raftkv_json_types::Token;
 use serde_json::json;
 
+use crate::attempt::sensitive;
 use crate::credentials::Credentials;
 use crate::error::Error;
-use crate::http::{Client, sensitive};
+use crate::http::Client;
 use crate::request::ClientRequest;
 
 impl Client {

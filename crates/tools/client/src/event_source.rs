@@ -3,7 +3,6 @@
 //! The member sends server-sent events. Each *message* consists of lines such as `event: put`,
 //! `id: …` and `data: …`. After a failover, the next member continues after the last ID.
 
-use std::future::pending;
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -14,15 +13,13 @@ use raftkv_json_types::{Range, WatchMessage};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::Error;
+use crate::failover::WATCH_SILENCE;
 use crate::http::Client;
 use crate::request::ClientRequest;
 use crate::retry::FailedAttempts;
 
 /// A stream that is silent for this long is dead: the server sends progress events every 10 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(25);
-/// While its member is silent, a watch checks at this interval whether that member responds.
-const PROBE_INTERVAL: Duration = Duration::from_secs(2);
-const PROBE_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 
 /// Where a watch starts, until it has an event ID.
@@ -45,9 +42,9 @@ pub(crate) struct EventSource {
     endpoint: usize,
     /// Consecutive failed attempts to open a stream.
     attempts: FailedAttempts,
-    /// How long the member of an open stream may take to answer a probe.
-    probe_timeout: Duration,
     stream: Option<Incoming>,
+    /// When the stream was opened, or last delivered data.
+    last_data: Instant,
     received: BytesMut,
     /// How many bytes of `received` were already searched for the end of a message.
     scanned: usize,
@@ -61,10 +58,10 @@ impl EventSource {
             range,
             start,
             last_event_id: None,
-            endpoint: client.current(),
-            attempts: client.attempts(),
-            probe_timeout: PROBE_TIMEOUT_MIN,
+            endpoint: client.liveness.current(),
+            attempts: FailedAttempts::new(client.endpoints().len()),
             stream: None,
+            last_data: Instant::now(),
             received: BytesMut::new(),
             scanned: 0,
         };
@@ -75,7 +72,7 @@ impl EventSource {
     /// Opens the stream again with another client.
     pub async fn reconnect(&mut self, client: &Client) -> Result<(), Error> {
         self.client = client.clone();
-        self.attempts = client.attempts();
+        self.attempts = FailedAttempts::new(client.endpoints().len());
         self.fail_over().await;
         self.ensure_open().await
     }
@@ -95,22 +92,24 @@ impl EventSource {
             }
             self.ensure_open().await?;
             let stream = self.stream.as_mut().expect("it was just opened");
-            let frame = tokio::select! {
+            let can_move = self.client.endpoints().len() > 1;
+            tokio::select! {
                 biased;
-                frame = stream.frame() => Ok(frame),
-                () = sleep(IDLE_TIMEOUT) => Err(IDLE_TIMEOUT),
-                time = until_hung(&self.client, self.endpoint, &mut self.probe_timeout) => Err(time),
-            };
-            match frame {
-                Ok(Some(Ok(frame))) => {
-                    if let Some(data) = frame.data_ref() {
-                        self.received.extend_from_slice(data);
+                frame = stream.frame() => match frame {
+                    Some(Ok(frame)) => {
+                        self.last_data = Instant::now();
+                        if let Some(data) = frame.data_ref() {
+                            self.received.extend_from_slice(data);
+                        }
                     }
+                    // The stream has failed or has ended. The next attempt finds out why.
+                    Some(Err(_)) | None => self.fail_over().await,
+                },
+                winner = self.client.until_hung(self.endpoint, self.last_data, WATCH_SILENCE), if can_move => {
+                    self.move_to(winner);
                 }
-                // The stream has failed or has ended. The next attempt finds out why.
-                Ok(Some(Err(_)) | None) => self.fail_over().await,
-                Err(time) => {
-                    let error = self.silence(time);
+                () = sleep(IDLE_TIMEOUT) => {
+                    let error = self.silence(IDLE_TIMEOUT);
                     self.attempts.record_failure(&error);
                     self.client.report_outage(&self.attempts, &error);
                     self.fail_over().await;
@@ -122,20 +121,31 @@ impl EventSource {
     /// Tries the members in turn until a stream is open.
     async fn ensure_open(&mut self) -> Result<(), Error> {
         while self.stream.is_none() {
-            match self.connect().await? {
-                Some(stream) => self.stream = Some(stream),
-                None => self.fail_over().await,
+            let client = self.client.clone();
+            let can_move = client.endpoints().len() > 1;
+            let hung = client.until_hung(self.endpoint, Instant::now(), client.liveness.patience());
+            tokio::select! {
+                biased;
+                stream = self.connect() => match stream? {
+                    Some(stream) => (self.stream, self.last_data) = (Some(stream), Instant::now()),
+                    None => self.fail_over().await,
+                },
+                winner = hung, if can_move => self.move_to(winner),
             }
         }
         Ok(())
     }
 
     async fn fail_over(&mut self) {
+        self.move_to((self.endpoint + 1) % self.client.endpoints().len());
+        sleep(RECONNECT_DELAY).await;
+    }
+
+    fn move_to(&mut self, endpoint: usize) {
         self.stream = None;
         self.received.clear();
         self.scanned = 0;
-        self.endpoint = (self.endpoint + 1) % self.client.endpoints().len();
-        sleep(RECONNECT_DELAY).await;
+        self.endpoint = endpoint;
     }
 
     /// Opens a stream that resumes after the last event. Returns `None` if the watch should try the
@@ -149,7 +159,7 @@ impl EventSource {
                     let revision: u64 = revision.ok_or_else(|| Error::unexpected("X-Raft-Revision is missing"))?;
                     self.start = WatchStart::Revision(revision + 1);
                 }
-                self.attempts = self.client.attempts();
+                self.attempts = FailedAttempts::new(self.client.endpoints().len());
                 Ok(Some(body))
             }
             Err(error) => {
@@ -173,16 +183,11 @@ impl EventSource {
         };
         let resumes = !matches!(self.start, WatchStart::AlwaysCurrentKeys);
         let request = request.optional("last_event_id", self.last_event_id.as_deref().filter(|_| resumes));
-        let connect_by = Instant::now() + self.attempts.connect_timeout;
-        // The connect timeout grows with each round, so the watch also reaches slow members.
-        let limit = self.client.current_timeout().max(self.attempts.connect_timeout).min(IDLE_TIMEOUT);
-        let mut probe_timeout = self.probe_timeout.max(self.attempts.connect_timeout);
-        tokio::select! {
-            biased;
-            opened = self.client.open(self.endpoint, &request, connect_by) => Ok(opened?),
-            () = sleep(limit) => Err(self.silence(limit)),
-            time = until_hung(&self.client, self.endpoint, &mut probe_timeout) => Err(self.silence(time)),
-        }
+        // The limit grows with each round, so the watch also reaches slow members.
+        let rounds = u32::try_from(self.attempts.rounds()).unwrap_or(u32::MAX);
+        let limit = IDLE_TIMEOUT.min(self.client.current_timeout().saturating_mul(rounds.saturating_add(1)));
+        let opened = timeout(limit, self.client.open(self.endpoint, &request)).await;
+        opened.unwrap_or_else(|_| Err(self.silence(limit)))
     }
 
     fn silence(&self, time: Duration) -> Error {
@@ -211,30 +216,5 @@ impl EventSource {
         }
         let parsed = WatchMessage::parse(field("event").unwrap_or_default(), field("data").unwrap_or_default());
         parsed.map_err(|error| Error::unexpected(&error.to_string()))
-    }
-}
-
-/// Waits until a member leaves a request for `/livez` unanswered for `limit`, and returns that time.
-/// With a single endpoint, it waits forever, because there is no other member to move to.
-///
-/// A timeout doubles `limit`, and a quick response resets it. With a fixed limit, the watches of an
-/// overloaded or distant cluster would move from member to member forever, and add to its load.
-async fn until_hung(client: &Client, endpoint: usize, limit: &mut Duration) -> Duration {
-    if client.endpoints().len() == 1 {
-        return pending().await;
-    }
-    loop {
-        sleep(PROBE_INTERVAL).await;
-        // An error shows no hang. For example, the member may have no room for another connection.
-        let client = client.clone().timeout(IDLE_TIMEOUT);
-        let sent = Instant::now();
-        if timeout(*limit, client.send_to(endpoint, ClientRequest::new(Method::GET, "/livez"))).await.is_err() {
-            let waited = *limit;
-            *limit = IDLE_TIMEOUT.min(waited * 2);
-            return waited;
-        }
-        if sent.elapsed() < PROBE_TIMEOUT_MIN {
-            *limit = PROBE_TIMEOUT_MIN;
-        }
     }
 }

@@ -39,29 +39,13 @@ impl Client {
     /// assert_eq!(client.lease(lease).await?.keys.len(), 1);
     /// # Ok(()) }
     /// ```
-    pub async fn keep_alive(&self, lease: u64) -> Result<impl Future<Output = Error>, Error> {
+    pub async fn keep_alive(&self, lease: u64) -> Result<impl Future<Output = Error> + use<>, Error> {
         let keep_alive = KeepAlive::start(self.renew(lease)).await?;
-        Ok(keep_alive.until_lost(move |timeout| self.renew_hedged(lease, timeout)))
-    }
-
-    /// Renews a lease within `timeout`, whether one member is hung or all of them are slow.
-    ///
-    /// An ordinary request moves on to the next member after each member's share of the timeout. So
-    /// it never succeeds if every member takes longer than that share. Because a renewal is safe to
-    /// repeat, a second request starts if the first is late. The second request waits for a single
-    /// member for the rest of the time, or for that member's share of the longest timeout. This is
-    /// a hedged request, as in Dean and Barroso's "The Tail at Scale".
-    async fn renew_hedged(&self, lease: u64, timeout: Duration) -> Result<Duration, Error> {
-        let ordinary = self.clone().on_retry(|_| {}).timeout(timeout);
-        let hedged = async {
-            sleep(ordinary.time_per_endpoint() / 2).await;
-            ordinary.clone().timeout(timeout * self.endpoints().len() as u32).renew(lease).await
-        };
-        tokio::select! {
-            biased;
-            outcome = ordinary.renew(lease) => outcome,
-            decided @ (Ok(_) | Err(Error::NotFound(_))) = hedged => decided,
-        }
+        let quiet = self.clone().on_retry(|_| {});
+        Ok(keep_alive.until_lost(move |timeout| {
+            let client = quiet.clone().timeout(timeout);
+            async move { client.renew(lease).await }
+        }))
     }
 }
 

@@ -12,9 +12,9 @@
 //! # }
 //! ```
 //!
-//! The client fails over to the next member when a request fails. Each write has an
-//! `Idempotency-Key`, so a retried write takes effect once. If the outcome is still unknown at the
-//! timeout, the error says so.
+//! The client fails over to another member when a request fails or a member hangs. Each write has
+//! an `Idempotency-Key`, so a retried write takes effect once. If the outcome is still unknown at
+//! the timeout, the error says so.
 //!
 //! A secured cluster needs its CA, and a password or a client certificate:
 //!
@@ -31,6 +31,7 @@
 
 #![warn(missing_docs, missing_debug_implementations, unnameable_types, clippy::missing_errors_doc)]
 
+mod attempt;
 mod auth;
 mod backup;
 mod cluster;
@@ -38,6 +39,8 @@ mod credentials;
 mod error;
 mod etcd_gateway;
 mod event_source;
+mod failover;
+mod held_lock;
 mod http;
 mod keep_alive;
 mod keys;
@@ -46,6 +49,7 @@ mod lock;
 mod pool;
 mod request;
 mod retry;
+mod send;
 #[cfg(test)]
 mod tests;
 mod undo;
@@ -60,6 +64,7 @@ pub use raftkv_tls::{Secret, UserCertificate};
 pub use self::backup::Backup;
 pub use self::credentials::Credentials;
 pub use self::error::{Error, Reason};
+pub use self::held_lock::HeldLock;
 pub use self::http::Client;
 pub use self::keep_alive::KeepAlive;
 pub use self::keys::{Condition, Found, Put};

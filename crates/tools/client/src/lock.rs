@@ -8,13 +8,15 @@ use tokio::time::{Instant, sleep};
 
 use crate::error::Error;
 use crate::http::Client;
-use crate::request::{ClientRequest, encode};
+use crate::request::{ClientRequest, Repetition, encode};
 
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 impl Client {
     /// Acquires a lock for a lease, or returns `None` if other clients are still ahead after
     /// `wait`. `value` describes the holder to other clients, for example by its host name.
+    ///
+    /// Prefer [`Client::acquire`], which also grants, renews and revokes the lease.
     ///
     /// The wait may be longer than the request timeout, and continues through failovers and
     /// outages. `Duration::MAX` waits forever. Renew the lease meanwhile, with
@@ -59,17 +61,20 @@ impl Client {
             // An attempt whose response was lost may leave the lease in the queue, whatever its
             // retry reports. Without an idempotency key, the client reports that as an unknown
             // outcome.
-            return self.request_lock(request().without_idempotency_key()).await;
+            let mut attempt = request();
+            attempt.repetition = Repetition::Harmless;
+            return self.request_lock(attempt).await;
         }
 
         let began = Instant::now();
         let mut may_be_queued = false;
         loop {
-            // Let the member wait for only half of an attempt's timeout. Otherwise the attempt
-            // would time out, and the member would look hung.
+            // Let the member wait for only half of its share of the timeout. Otherwise a second
+            // attempt would start at the next member.
             let poll_time = wait.saturating_sub(began.elapsed()).min(self.time_per_endpoint() / 2);
             // Round up, because a request that does not wait leaves the queue.
-            let poll = request().parameter("wait", &format!("{}ms", poll_time.as_millis() + 1));
+            let mut poll = request().parameter("wait", &format!("{}ms", poll_time.as_millis() + 1));
+            poll.wait = poll_time;
             let outcome = match self.request_lock(poll).await {
                 Err(Error::NotApplied(why)) if may_be_queued => Err(Error::Unknown(why.without_outcome().into())),
                 outcome => outcome,

@@ -1,6 +1,7 @@
 //! Builds the client's requests, and converts error responses into [`Error`]s.
 
 use std::fmt::{Display, Write};
+use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::header::{ETAG, HeaderName, HeaderValue};
@@ -24,10 +25,23 @@ pub(crate) struct ClientRequest {
     /// Whether the request may change the store, so that a lost response leaves its outcome
     /// unknown.
     writes: bool,
-    /// Whether the server recognizes a retry by its `Idempotency-Key`.
-    pub has_idempotency_key: bool,
+    pub repetition: Repetition,
     /// Whether a member without a leader may reject the request early.
     pub needs_leader: bool,
+    /// How long the member may hold back its response on purpose, as in the wait for a lock.
+    pub wait: Duration,
+}
+
+/// What happens if the cluster gets a request twice.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Repetition {
+    /// The second copy does no harm, but may have another result.
+    #[default]
+    Harmless,
+    /// The cluster recognizes the second copy by its `Idempotency-Key`, and repeats the result.
+    Recognized,
+    /// The write could be applied twice. It is sent again only if it was definitely not applied.
+    Forbidden,
 }
 
 /// A successful response.
@@ -57,7 +71,7 @@ impl ClientRequest {
             method,
             target,
             writes,
-            has_idempotency_key: writes,
+            repetition: if writes { Repetition::Recognized } else { Repetition::Harmless },
             needs_leader: true,
             ..ClientRequest::default()
         }
@@ -105,14 +119,15 @@ impl ClientRequest {
         self.body(serde_json::to_vec(body).expect("requests serialize to JSON").into())
     }
 
+    /// Makes this a write that the cluster never gets twice.
     pub fn without_idempotency_key(self) -> Self {
-        ClientRequest { has_idempotency_key: false, ..self }
+        ClientRequest { repetition: Repetition::Forbidden, ..self }
     }
 
     /// Treats the request like a read, although its method is not GET: it is safe to repeat, and a
     /// lost response gives `Error::NotApplied`.
     pub fn reads(self) -> Self {
-        ClientRequest { writes: false, ..self.without_idempotency_key() }
+        ClientRequest { writes: false, repetition: Repetition::Harmless, ..self }
     }
 
     /// Returns the error for a request that the member did not get.
@@ -202,20 +217,13 @@ mod tests {
         }
     }
 
-    /// Version 0.7 sends no `reason`, and a proxy sends no code.
+    /// A member states the outcome itself, and a proxy does not.
     #[test]
     fn unknown_outcome_is_stated_once() {
         let write = ClientRequest::key(Method::PUT, b"k");
-        let problem = |reason| {
-            format!(
-                r#"{{"code":"outcome_unknown","detail":"outcome unknown: timed out",{reason}
-                    "retryable":true,"status":504,"title":"","type":"about:blank"}}"#
-            )
-        };
-        let code = Some("outcome_unknown");
-        for (code, body) in
-            [(code, problem(r#""reason":"timed out","#)), (code, problem("")), (None, "timed out".into())]
-        {
+        let problem = r#"{"code":"outcome_unknown","detail":"outcome unknown: timed out","reason":"timed out",
+            "retryable":true,"status":504,"title":"","type":"about:blank"}"#;
+        for (code, body) in [(Some("outcome_unknown"), problem), (None, "timed out")] {
             let error = to_error(&write, StatusCode::GATEWAY_TIMEOUT, code, body.as_bytes());
             assert_eq!(error.to_string(), "outcome unknown: timed out", "{body}");
         }

@@ -2,17 +2,8 @@
 //!
 //! An *attempt* sends the request to one endpoint. A *round* is one attempt at each endpoint.
 
-use std::time::Duration;
-
-use raftkv_base::Backoff;
-
 use crate::error::Error;
-use crate::request::ClientRequest;
-
-/// How long the first round waits for a connection before it tries the next member.
-const CONNECT_TIMEOUT_MIN: Duration = Duration::from_millis(300);
-/// The connect timeout doubles at most 8 times, to about 77 s.
-const CONNECT_TIMEOUT_MAX: Duration = CONNECT_TIMEOUT_MIN.saturating_mul(256);
+use crate::request::{ClientRequest, Repetition};
 
 /// Counts the attempts that have failed in a row.
 #[derive(Debug)]
@@ -22,22 +13,11 @@ pub(crate) struct FailedAttempts {
     failed_handshakes: usize,
     /// The number of endpoints, which is the length of a round.
     endpoints: usize,
-    /// The connect timeout of the next attempt. It starts short, so that the client skips a dead
-    /// machine quickly. It doubles with each round, so that the client reaches slow members too.
-    pub connect_timeout: Duration,
-    backoff: Backoff,
 }
 
 impl FailedAttempts {
-    pub fn new(endpoints: usize, request_timeout: Duration) -> Self {
-        let mut backoff = if endpoints == 1 {
-            // There is no other member to try, so the connection may take the whole timeout.
-            Backoff::new(request_timeout, request_timeout)
-        } else {
-            Backoff::new(CONNECT_TIMEOUT_MIN, CONNECT_TIMEOUT_MAX)
-        };
-        let connect_timeout = backoff.next_delay();
-        FailedAttempts { failed: 0, failed_handshakes: 0, endpoints, connect_timeout, backoff }
+    pub fn new(endpoints: usize) -> Self {
+        FailedAttempts { failed: 0, failed_handshakes: 0, endpoints }
     }
 
     pub fn record_failure(&mut self, error: &Error) {
@@ -47,9 +27,11 @@ impl FailedAttempts {
         } else {
             self.failed_handshakes = 0;
         }
-        if self.is_round_complete() {
-            self.connect_timeout = self.backoff.next_delay();
-        }
+    }
+
+    /// Returns the number of complete rounds.
+    pub fn rounds(&self) -> usize {
+        self.failed / self.endpoints
     }
 
     /// Returns whether the latest failure was the last attempt of a round.
@@ -98,13 +80,14 @@ impl From<AttemptFailure> for Error {
 ///
 /// For example, one member responds with "no leader", and the next two refuse the connection. The
 /// caller gets "no leader", because a rejection explains more than a connection error.
+#[derive(Default)]
 pub(crate) struct LastErrors {
     /// An attempt that may have been applied.
-    pub unknown: Option<Error>,
+    unknown: Option<Error>,
     /// A member's reason for not serving the request.
-    pub rejection: Option<Error>,
+    rejection: Option<Error>,
     /// Any other error, typically from the connection.
-    pub other: Error,
+    other: Option<Error>,
 }
 
 impl LastErrors {
@@ -114,31 +97,25 @@ impl LastErrors {
         } else if let AttemptFailure::Rejection(error @ Error::NotApplied(_)) = failure {
             self.rejection = Some(error);
         } else {
-            self.other = failure.into();
+            self.other = Some(failure.into());
         }
     }
 
     /// Returns the error to report when no time is left for another attempt.
-    pub fn after_timeout(self) -> Error {
-        if let Some(unknown) = self.unknown {
-            return unknown;
-        }
-        self.rejection.unwrap_or(self.other)
+    pub fn after_timeout(self, request: &ClientRequest) -> Error {
+        self.unknown.or(self.rejection).or(self.other).unwrap_or_else(|| request.not_sent("request timed out"))
     }
 
     /// Returns the error to report when an attempt has failed with an `error` that no retry can
     /// fix.
     ///
-    /// If an earlier attempt may have been applied, the outcome usually stays unknown. For example,
-    /// a retry of "delete this user" fails precisely because the first attempt succeeded. Or one
+    /// If another attempt may have been applied, the outcome usually stays unknown. For example, one
     /// member rejects the retry as too large, but the first attempt reached a member with higher
     /// limits.
     pub fn after_final_error(self, request: &ClientRequest, error: Error) -> Error {
         let Some(unknown) = self.unknown else { return error };
-        // These errors come from the store, which gives the same result to all attempts that share
-        // an idempotency key. So the earlier attempt had this result, too, and the outcome is
-        // known.
-        let is_from_store = matches!(error, Error::NotFound(_) | Error::Condition(_) | Error::Compacted(_));
-        if request.has_idempotency_key && is_from_store { error } else { unknown }
+        // The store gives the same result to all attempts that share an idempotency key. So the
+        // other attempt has this result, too, and the outcome is known.
+        if request.repetition == Repetition::Recognized && error.is_from_store() { error } else { unknown }
     }
 }

@@ -1,11 +1,13 @@
 //! Retries and failover after a lost connection.
 
+mod hung;
+
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use crate::{Client, Credentials, Error, Range, Watch};
 
@@ -75,11 +77,15 @@ async fn overtaken_retry_of_compaction_is_not_unknown() {
     assert!(matches!(outcome, Err(Error::Compacted(_))), "{outcome:?}");
 }
 
-/// The lost attempt may have deleted the user.
+/// The lost attempt may have deleted the user, and a second one could delete its successor.
 #[tokio::test]
-async fn rejected_retry_of_user_change_is_unknown() {
-    let (client, requests) = member([String::new(), empty_response("404 Not Found\r\nx-error-code: not_found")]).await;
+async fn lost_user_change_is_not_sent_again() {
+    let (client, _) = member([String::new(), empty_response("204 No Content")]).await;
     assert!(matches!(client.delete_user("ann").await, Err(Error::Unknown(_))));
+
+    let refusal = empty_response("503 Service Unavailable\r\nx-error-code: unavailable");
+    let (client, requests) = member([refusal, empty_response("204 No Content")]).await;
+    client.delete_user("ann").await.unwrap();
     assert!(!requests.await.unwrap()[0].contains("idempotency-key"));
 }
 
@@ -202,7 +208,7 @@ async fn lock_wait_with_lost_attempt_is_not_unknown() {
 /// A dead machine drops all packets. A full accept backlog has the same effect.
 #[cfg_attr(not(target_os = "linux"), ignore = "needs the accept backlog of Linux")]
 #[tokio::test]
-async fn silent_member_costs_a_third_of_a_second() {
+async fn silent_member_is_skipped() {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let silent = socket.listen(0).unwrap();
@@ -213,14 +219,13 @@ async fn silent_member_costs_a_third_of_a_second() {
     }
 
     let response = || format!("{OK}content-length: 1\r\nconnection: close\r\n\r\n5");
-    let (alive, requests) = member([response(), response()]).await;
+    let (alive, requests) = member([response(), response(), response()]).await;
     let client = Client::new(&format!("{address},{}", alive.endpoints()[0])).unwrap();
-    let start = Instant::now();
     assert_eq!(client.add("n", 5).await.unwrap(), 5);
-    assert!(start.elapsed() < Duration::from_secs(2), "{:?}", start.elapsed());
-    assert_eq!(client.current(), 1, "the next request starts with the member that responded");
+    assert_eq!(client.liveness.current(), 1, "the next request starts with the member that responded");
     assert_eq!(client.add("n", 5).await.unwrap(), 5);
-    assert_eq!(requests.await.unwrap().len(), 2);
+    let requests = requests.await.unwrap();
+    assert!(requests[0].starts_with("GET /readyz "), "{requests:?}");
 
     // Without a connection, nothing was sent.
     let unreachable = Client::new(&format!("{address},{address}")).unwrap().timeout(Duration::from_millis(900));
@@ -242,30 +247,6 @@ async fn silent_member_costs_a_third_of_a_second() {
     assert_eq!(found.unwrap().value, "5");
 }
 
-#[tokio::test]
-async fn backup_waits_only_for_a_member_that_responds() {
-    for responds in [true, false] {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let client = Client::new(&listener.local_addr().unwrap().to_string()).unwrap();
-        let backup = tokio::spawn(async move { client.backup().await });
-        let (mut waiting, _) = listener.accept().await.unwrap();
-        waiting.read_u8().await.unwrap();
-        tokio::time::pause();
-        tokio::time::advance(Duration::from_secs(600)).await;
-        tokio::time::resume();
-
-        let (mut livez, _) = timeout(Duration::from_secs(60), listener.accept()).await.unwrap().unwrap();
-        livez.read_u8().await.unwrap();
-        if responds {
-            livez.write_all(empty_response("200 OK").as_bytes()).await.unwrap();
-            livez.read_to_end(&mut Vec::new()).await.unwrap();
-            waiting.write_all(empty_response("200 OK").as_bytes()).await.unwrap();
-        }
-        drop(livez);
-        assert_eq!(timeout(Duration::from_secs(60), backup).await.unwrap().unwrap().is_ok(), responds);
-    }
-}
-
 /// The kernel accepts the connection for a paused process.
 #[tokio::test]
 async fn watch_reports_a_paused_member_in_time() {
@@ -276,36 +257,4 @@ async fn watch_reports_a_paused_member_in_time() {
     tokio::spawn(async move { client.watch(ALL, None).await });
     let error = timeout(Duration::from_secs(10), reported.recv()).await.unwrap().unwrap();
     assert!(error.contains("no response for 300"), "{error}");
-}
-
-/// Both members serve the stream, but are too busy to answer a probe in 2 s.
-#[tokio::test]
-async fn watch_grows_patient_if_all_members_are_slow() {
-    let one = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let other = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let client = Client::new(&format!("{},{}", one.local_addr().unwrap(), other.local_addr().unwrap())).unwrap();
-    tokio::spawn(async move { client.watch(ALL, None).await.unwrap().next().await });
-
-    let patient_probe = async {
-        let mut streams = Vec::new();
-        loop {
-            let (mut connection, _) = tokio::select! {
-                accepted = one.accept() => accepted.unwrap(),
-                accepted = other.accept() => accepted.unwrap(),
-            };
-            let mut request = Vec::new();
-            while !request.ends_with(b"\r\n\r\n") {
-                let Ok(byte) = connection.read_u8().await else { break };
-                request.push(byte);
-            }
-            if request.starts_with(b"GET /v1/watch") {
-                connection.write_all(format!("{OK}x-raft-revision: 1\r\n\r\n").as_bytes()).await.unwrap();
-                streams.push(connection);
-            } else if timeout(Duration::from_secs(3), connection.read_u8()).await.is_err() {
-                // The client has not given up on this probe.
-                return;
-            }
-        }
-    };
-    timeout(Duration::from_secs(60), patient_probe).await.unwrap();
 }

@@ -8,7 +8,7 @@ use crate::error::{Error, Reason};
 use crate::event_source::{EventSource, WatchStart};
 use crate::http::Client;
 
-/// The changes to a range, in order. If its member fails, or hangs for 4 s, a watch resumes on
+/// The changes to a range, in order. If its member fails, or hangs for 3 s, a watch resumes on
 /// another one.
 #[derive(Debug)]
 pub struct Watch {
