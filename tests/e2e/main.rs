@@ -9,6 +9,7 @@
 
 mod backups;
 mod cli;
+mod clients;
 mod deadlines;
 mod disk;
 mod docs;
