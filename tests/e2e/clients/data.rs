@@ -9,7 +9,7 @@ use super::{Apps, TIMEOUT, admit_app, endpoints_from};
 use crate::harness::{Cluster, block_on};
 
 const ODD_NAMES: [&str; 10] =
-    ["", "/", "a//b/", "a/../b", "..", "./.", "?x=1#%41", "c++ &=;", "é\u{2028}😀", "line\r\nbreak\0"];
+    ["", "/", "a//b/", "a/../b", "..", "./.", "?x=1#%41", "c++ &=;", "é\u{2028}😀", "line\r\nbreak"];
 
 /// Writes keys that a URL or a proxy could change, and finds them with each kind of read.
 pub fn keep_odd_keys(app: &mut Driver) {
@@ -42,6 +42,11 @@ fn clients_keep_odd_keys_and_values() {
     let mut apps = Apps::start(admit_app(&cluster));
     apps.connect(&endpoints_from(&cluster, 0));
     apps.each(keep_odd_keys);
+    // nginx refuses this byte in a path.
+    apps.each(|app| {
+        app.put("nul\0", "v");
+        assert_eq!((app.get("nul\0"), app.get("nul")), (hex("v").into(), Value::Null));
+    });
     apps.finish();
 }
 
