@@ -50,7 +50,7 @@ impl Client {
     /// As for [`Client::undo`], except that blocked keys are part of the result.
     pub async fn preview_undo(&self, undo: &Undo) -> Result<UndoResult, Error> {
         let request = undo.request().parameter("dry_run", "true").reads();
-        let member = self.current();
+        let member = self.liveness.current();
         tokio::select! {
             biased;
             response = self.send_long(request) => response?.json(),
@@ -73,11 +73,10 @@ impl Client {
     /// - [`Error::Unknown`] if the undo may be incomplete.
     pub async fn undo(&self, undo: &Undo, mut on_progress: impl FnMut(UndoProgress)) -> Result<UndoResult, Error> {
         let request = undo.request().header(ACCEPT, "application/x-ndjson").without_idempotency_key();
-        let member = self.current();
+        let member = self.liveness.current();
         let lost = |why: &str| request.lost(Reason::at(&self.endpoints()[member], why));
         let follow = async {
-            let (_, mut body) =
-                self.open(member, &request, tokio::time::Instant::now() + self.current_timeout()).await?;
+            let (_, mut body) = self.open(member, &request).await?;
             let mut line = Vec::new();
             while let Some(frame) = body.frame().await {
                 let Ok(data) = frame.map_err(|error| lost(&error.to_string()))?.into_data() else { continue };
