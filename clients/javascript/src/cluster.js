@@ -6,6 +6,7 @@ const { Call } = require('./call.js');
 const { closed } = require('./errors.js');
 const { Member } = require('./http.js');
 const { Members } = require('./members.js');
+const { onAbort } = require('./signals.js');
 
 /** @import { Request } from './http.js' */
 /** @import { CallOptions } from './index.js' */
@@ -41,14 +42,13 @@ class Cluster {
     signal?.throwIfAborted();
     if (this.#isClosed) throw closed();
     const call = new Call(this.members, request, this.#settings.headers, this.timeoutMs(options));
-    const cancel = () => call.cancel(signal?.reason);
-    signal?.addEventListener('abort', cancel);
+    const unregister = onAbort(signal, () => call.cancel(signal?.reason));
     this.#calls.add(call);
     try {
       return await call.run();
     } finally {
       this.#calls.delete(call);
-      signal?.removeEventListener('abort', cancel);
+      unregister();
     }
   }
 
@@ -61,15 +61,14 @@ class Cluster {
     outer?.throwIfAborted();
     if (this.isClosing) throw closed();
     const controller = new AbortController();
-    const abort = () => controller.abort(outer?.reason);
-    outer?.addEventListener('abort', abort);
+    const unregister = onAbort(outer, () => controller.abort(outer?.reason));
     try {
       const result = job(controller.signal);
       this.#jobs.set(controller, result);
       return await result;
     } finally {
       this.#jobs.delete(controller);
-      outer?.removeEventListener('abort', abort);
+      unregister();
     }
   }
 

@@ -3,8 +3,9 @@
 
 const { ROUND_PAUSE_MS } = require('./call.js');
 const { sleep } = require('./cluster.js');
-const { RaftkvError, Unavailable, hasCode } = require('./errors.js');
+const { RaftkvError, Unavailable, closed, hasCode } = require('./errors.js');
 const { decodeKey, decodeValue } = require('./operations.js');
+const { onAbort } = require('./signals.js');
 const { escape } = require('./text.js');
 
 /** @import { Cluster } from './cluster.js' */
@@ -19,7 +20,30 @@ const SILENCE_MS_MAX = 25_000;
 const RESUMABLE_CODES = ['compacted', 'another_cluster', 'unavailable', 'too_many_requests'];
 
 /** @param {Cluster} cluster @param {string} prefix @param {CallOptions} options */
-async function* follow(cluster, prefix, options) {
+function follow(cluster, prefix, { timeoutMs, signal }) {
+  const end = new AbortController();
+  const generator = (async function* () {
+    signal?.throwIfAborted();
+    const unregister = onAbort(signal, () => end.abort(signal?.reason));
+    try {
+      yield* copies(cluster, prefix, { timeoutMs, signal: end.signal });
+    } finally {
+      unregister();
+    }
+  })();
+  // A generator queues these calls behind a pending `next`, which may wait for a change forever.
+  for (const name of /** @type {const} */ (['return', 'throw'])) {
+    const finish = generator[name].bind(generator);
+    generator[name] = (/** @type {any} */ value) => {
+      end.abort(closed());
+      return finish(value);
+    };
+  }
+  return generator;
+}
+
+/** @param {Cluster} cluster @param {string} prefix @param {CallOptions} options */
+async function* copies(cluster, prefix, options) {
   /** @type {Map<string, string>} */
   const keys = new Map();
   const path = `/v1/watch?initial=true&prefix=${escape(prefix)}`;

@@ -165,14 +165,16 @@ class Attempt {
    * @param {http.IncomingMessage} response
    */
   #errorIn({ statusCode: status = 500, statusMessage, headers }) {
-    const isFromMember = 'x-error-code' in headers && headers['content-type'] === 'application/problem+json';
-    const problem = isFromMember ? this.json() : {};
+    const code = headers['x-error-code']?.toString();
+    const isProblem = code && headers['content-type']?.startsWith('application/problem+json');
+    // A member that rejects a connection before it has read the request responds in plain text.
+    const text = (code && this.body.trim()) || `${status} ${statusMessage}`;
+    const message = isProblem ? this.json().detail : `${this.member.url}: ${text}`;
     // A full store stays full, and all members have the same data.
     const isTransient = status === 408 || status === 429 || (status >= 500 && status !== 507);
-    const message = problem.detail ?? `${this.member.url}: ${status} ${statusMessage}`;
-    const code = problem.code ?? (isTransient ? 'unavailable' : 'rejected');
-    const error = new (isTransient ? Unavailable : RaftkvError)(message, code, status);
-    if (problem.outcome === 'unknown' || (status >= 500 && !isFromMember)) error.outcome = 'unknown';
+    const error = new (isTransient ? Unavailable : RaftkvError)(message, code || (isTransient ? 'unavailable' : 'rejected'), status);
+    // Of a member's errors, only 504 leaves the outcome open.
+    if (status === 504 || (status >= 500 && !code)) error.outcome = 'unknown';
     return error;
   }
 }

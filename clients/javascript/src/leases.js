@@ -5,7 +5,7 @@ const { CALL_OPTIONS, checkDuration, checkNames } = require('./arguments.js');
 const { ROUND_PAUSE_MS } = require('./call.js');
 const { sleep } = require('./cluster.js');
 const { RaftkvError, Unavailable, closed, hasCode } = require('./errors.js');
-const { decodeKey } = require('./operations.js');
+const { decodeEntry, decodeKey } = require('./operations.js');
 const { stopwatch } = require('./stopwatch.js');
 const { escape } = require('./text.js');
 
@@ -47,7 +47,7 @@ class Lease {
   #end = new AbortController();
   #isRevoked = false;
   /** A lock that has counted as lost must stay lost, because its holder has stopped working. */
-  endsWhenOverdue = false;
+  #endsWhenOverdue = false;
   signal = this.#end.signal;
 
   /** @param {Cluster} cluster @param {number} id @param {number} ttlMs @param {() => number} renewed */
@@ -89,6 +89,12 @@ class Lease {
     });
   }
 
+  /** Makes the lease end when its lock is lost. @param {string} key @param {number} token */
+  holdLock(key, token) {
+    this.#endsWhenOverdue = true;
+    this.#cluster.run(this.signal, (signal) => this.#checkKey(key, token, signal)).catch((error) => this.#end.abort(error));
+  }
+
   [Symbol.asyncDispose]() {
     return this.leave();
   }
@@ -102,18 +108,39 @@ class Lease {
     for (;;) {
       await sleep(this.#ttlMs / 4 - this.#renewed(), signal);
       const [sent, leftMs] = [stopwatch(), this.#leftMs()];
-      if (this.endsWhenOverdue && leftMs <= 0) {
+      if (this.#endsWhenOverdue && leftMs <= 0) {
         throw new Unavailable(`no member has renewed lease ${this.id} in time`, 'unavailable');
       }
       const timeoutMs = Math.min(leftMs > 0 ? leftMs : this.#ttlMs / 2, RENEWAL_TIMEOUT_MS_MAX);
       try {
         const exists = await renew(this.#cluster, this.id, { timeoutMs, signal });
         if (!exists) throw new RaftkvError(`lease ${this.id} has expired or was revoked`, 'not_found');
-        if (!this.endsWhenOverdue || this.#leftMs() > 0) this.#renewed = sent;
+        if (!this.#endsWhenOverdue || this.#leftMs() > 0) this.#renewed = sent;
       } catch (error) {
         if (!(error instanceof Unavailable)) throw error;
       }
     }
+  }
+
+  /**
+   * Rejects once the key of a lock is deleted. That releases the lock but keeps the lease, so the
+   * renewals would not notice. This runs beside them, so that a slow read delays none.
+   * @param {string} key @param {number} token @param {AbortSignal} signal
+   */
+  async #checkKey(key, token, signal) {
+    const periodMs = this.#ttlMs / 4;
+    const read = { method: 'GET', path: `/v1/kv?key=${escape(key)}`, isUnlimited: true, quietMs: Math.min(periodMs, POLL_MS_MAX) };
+    for (;;) {
+      await sleep(periodMs, signal);
+      try {
+        const [entry] = (await this.#cluster.call(read, { signal })).json().kvs;
+        if (!entry || decodeEntry(entry).createRevision !== token) break;
+      } catch (error) {
+        // A failed read says nothing about the key, and the renewals notice an outage.
+        if (!(error instanceof RaftkvError)) throw error;
+      }
+    }
+    throw new RaftkvError(`the lock's key "${key}" was deleted`, 'not_found');
   }
 
   /** @param {CallOptions} options */
@@ -185,7 +212,7 @@ async function acquire(cluster, name, { ttlMs = 15_000, waitMs = Infinity, value
 
 /** @param {Lease} lease @param {string} key @param {number} token @returns {Lock} */
 function lockOf(lease, key, token) {
-  lease.endsWhenOverdue = true;
+  lease.holdLock(key, token);
   return {
     token,
     guard: { key, createRevision: token },

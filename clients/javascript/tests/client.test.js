@@ -2,7 +2,10 @@
 'use strict';
 
 const assert = require('node:assert/strict');
-const { once } = require('node:events');
+const { randomBytes } = require('node:crypto');
+const { getEventListeners, once } = require('node:events');
+const { mkdtemp, rm, writeFile } = require('node:fs/promises');
+const { tmpdir } = require('node:os');
 const { test } = require('node:test');
 const { setTimeout: sleep } = require('node:timers/promises');
 const { Attempt } = require('../src/http.js');
@@ -112,6 +115,42 @@ test('a lock excludes and fences', async (t) => {
   assert.ok((await kv.lock('job')).token > first.token && !(await kv.txn({ when: [first.guard] })).succeeded);
 });
 
+test('a deleted key ends a lock, even if it is created again', async (t) => {
+  const { kv } = await start(t);
+  const locks = [await kv.lock('job/a', { ttlMs: 4000 }), await kv.lock('job/b', { ttlMs: 4000 })];
+  await kv.deletePrefix('job/');
+  await kv.put(locks[1].guard.key, '');
+  for (const lock of locks) {
+    await waitFor(() => !lock.isHeld());
+    assert.match(lock.signal.reason.message, /was deleted/);
+    await lock.release();
+  }
+});
+
+test('a lock outlasts reads that hang', async (t) => {
+  const { member } = await start(t);
+  const kv = new Client(member.url, { timeoutMs: 3000 });
+  const { send } = Attempt.prototype;
+  let reads = 0;
+  t.mock.method(Attempt.prototype, 'send', function (headers) {
+    return this.request.method === 'GET' ? new Promise(() => reads++) : send.call(this, headers);
+  });
+  t.after(() => kv.close());
+  const lock = await kv.lock('job', { ttlMs: 4000 });
+  await waitFor(() => reads > 1 || !lock.isHeld());
+  assert.ok(lock.isHeld());
+});
+
+test('an error in plain text keeps its code and text', async (t) => {
+  const directory = await mkdtemp(`${tmpdir()}/raftkv-`);
+  t.after(() => rm(directory, { recursive: true }));
+  await writeFile(`${directory}/secret`, randomBytes(32).toString('hex'), { mode: 0o600 });
+  const member = await temporaryMember({ flags: ['--secret-file', `${directory}/secret`] });
+  t.after(member.stop);
+  const expected = { message: /requires TLS/, code: 'tls_required', status: 400, outcome: 'not_applied' };
+  await assert.rejects(new Client(member.url.replace('https:', 'http:')).put('k', 'v'), expected);
+});
+
 test('a lease counts from sending, and through a suspend', async (t) => {
   const { kv } = await start(t);
   const [{ send }, { now }] = [Attempt.prototype, Date];
@@ -149,6 +188,30 @@ test('a signal ends a wait and a follower', async (t) => {
   controller.abort();
   await Promise.all(ends);
   assert.equal((await kv.list('job/')).length, 1);
+});
+
+test('return and throw end a follower that waits for a change', { timeout: 60_000 }, async (t) => {
+  const { kv } = await start(t);
+  const [returned, thrown] = [kv.follow('k'), kv.follow('k')];
+  await Promise.all([returned.next(), thrown.next()]);
+  const pending = [returned.next(), thrown.next()];
+  assert.ok((await returned.return()).done);
+  await assert.rejects(thrown.throw(new Error('stop')), /stop/);
+  assert.ok((await Promise.all(pending)).every(({ done }) => done));
+});
+
+test('calls that share a signal add one listener, and remove it', async (t) => {
+  const { kv } = await start(t);
+  const controller = new AbortController();
+  const { signal } = controller;
+  await kv.get('k', { signal });
+  assert.equal(getEventListeners(signal, 'abort').length, 0);
+  const calls = Array.from({ length: 20 }, () => [kv.get('k', { signal }), kv.lock('job', { signal }), kv.follow('k', { signal }).next()]);
+  const ends = calls.flat().map((call) => assert.rejects(call, { name: 'AbortError' }));
+  assert.equal(getEventListeners(signal, 'abort').length, 1);
+  controller.abort();
+  await Promise.all(ends);
+  assert.equal(getEventListeners(signal, 'abort').length, 0);
 });
 
 test('close leaves no timer, socket or waiter', async (t) => {

@@ -151,6 +151,42 @@ def test_lock_excludes_and_fences(kv):
     assert not first.is_held() and kv.list("job/") == []
 
 
+@pytest.mark.parametrize("is_recreated", [False, True])
+def test_deleted_key_ends_a_lock(kv, caplog, is_recreated):
+    with kv.lock("job", ttl=4) as lock:
+        [entry] = kv.list("job/")
+        kv.delete_prefix("job/")
+        if is_recreated:
+            kv.put(entry.key, "", lease=entry.lease)
+        wait_for(lambda: not lock.is_held())
+    assert "its key was deleted" in caplog.text and kv.list("job/") == []
+
+
+def test_lock_outlasts_reads_that_hang(member, monkeypatch):
+    send, reads = Http.send, []
+
+    async def hang_reads(self, attempt, headers):
+        if attempt.request.method == "GET":
+            reads.append(attempt)
+            await asyncio.Event().wait()
+        await send(self, attempt, headers)
+
+    monkeypatch.setattr(Http, "send", hang_reads)
+    with raftkv.Client(member.url, timeout=3) as kv, kv.lock("job", ttl=4) as lock:
+        wait_for(lambda: len(reads) > 1 or not lock.is_held())
+        assert lock.is_held()
+
+
+def test_plain_text_error_keeps_its_code_and_text(tmp_path):
+    secret = tmp_path / "secret"
+    secret.write_text(os.urandom(32).hex())
+    secret.chmod(0o600)
+    with temporary_member("--secret-file", str(secret)) as member:
+        with raftkv.Client(member.url.replace("https:", "http:")) as kv, pytest.raises(raftkv.Error, match="requires TLS") as plain:
+            kv.put("k", "v")
+    assert (plain.value.code, plain.value.status, plain.value.outcome) == ("tls_required", 400, "not_applied")
+
+
 def test_suspend_counts_against_a_lease(kv, monkeypatch):
     lease = kv.lease(600)
     assert lease.is_valid()
@@ -221,6 +257,28 @@ def test_forked_process_can_use_the_client(kv):
             os._exit(0)
     os.waitpid(pid, 0)
     assert kv.incr("n") == 3
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_forked_process_holds_no_lock_or_lease(kv):
+    with kv.lock("job") as lock, kv.lease(60) as lease:
+        if (pid := os.fork()) == 0:
+            os._exit(lock.is_held() + lease.is_valid())
+        assert os.waitpid(pid, 0)[1] == 0
+        assert lock.is_held() and lease.is_valid()
+
+
+def test_second_event_loop_is_named_as_the_cause(member):
+    kv = raftkv.AsyncClient(member.url)
+    with asyncio.Runner() as first:
+        lease = first.run(kv.lease(60))
+        for call in [kv.get("k"), kv.lock("job").acquire(), lease.wait_ended(), lease.revoke(), kv.close()]:
+            with pytest.raises(RuntimeError, match="first used in another event loop"):
+                asyncio.run(call)
+        assert lease.is_valid()
+        first.run(kv.close())
+    with pytest.raises(RuntimeError, match="first used in another event loop"):
+        asyncio.run(kv.get("k"))
 
 
 def test_asyncio_cancels_and_leaves_no_task(member):

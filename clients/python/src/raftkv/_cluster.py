@@ -30,15 +30,29 @@ class Cluster:
         self.attempts = Tasks()
         self.members = Members(settings.urls, self.http, self.attempts)
         self.streams: set[Attempt] = set()
+        self._loop: asyncio.AbstractEventLoop | None = None
+
+    def check_loop(self) -> None:
+        """Connections and tasks work only in the event loop that has created them."""
+        loop = asyncio.get_running_loop()
+        self._loop = self._loop or loop
+        if loop is not self._loop:
+            raise RuntimeError(
+                "this AsyncClient was first used in another event loop; create one client for each loop, "
+                "such as each asyncio.run(), or use the blocking Client"
+            )
 
     def timeout(self, timeout: Duration | None) -> float:
         return self.settings.timeout if timeout is None else seconds("timeout", timeout)
 
     async def call(self, request: Request, timeout: Duration | None) -> Attempt:
         """Returns the attempt that has succeeded. A write applies at most once."""
+        self.check_loop()
         return await _Call(self, request, self.timeout(timeout)).run()
 
     async def close(self) -> None:
+        if self._loop is not None and not self._loop.is_closed():
+            self.check_loop()
         await self.jobs.close()
         await self.attempts.close()
         self.members.stop_timer()

@@ -157,13 +157,17 @@ def _error_from(cause: Exception, attempt: Attempt) -> Error:
 def _error_in(response: aiohttp.ClientResponse, attempt: Attempt) -> Error:
     """Returns the error in a response, which may come from a proxy instead of a member."""
     status = response.status
-    is_from_member = "X-Error-Code" in response.headers and response.content_type == "application/problem+json"
-    problem = attempt.json() if is_from_member else {}
+    code = response.headers.get("X-Error-Code")
+    if code and response.content_type == "application/problem+json":
+        message = attempt.json()["detail"]
+    else:
+        # A member that rejects a connection before it has read the request responds in plain text.
+        text = attempt.body.decode(errors="replace").strip() if code else ""
+        message = f"{attempt.member}: " + (text or f"{status} {response.reason}")
     # A full store stays full, and all members have the same data.
     is_transient = status in (408, 429) or (status >= 500 and status != 507)
-    message = problem.get("detail", f"{attempt.member}: {status} {response.reason}")
-    code = problem.get("code", "unavailable" if is_transient else "rejected")
-    error = (Unavailable if is_transient else Error)(message, code, status)
-    if problem.get("outcome") == "unknown" or (status >= 500 and not is_from_member):
+    error = (Unavailable if is_transient else Error)(message, code or ("unavailable" if is_transient else "rejected"), status)
+    # Of a member's errors, only 504 leaves the outcome open.
+    if status == 504 or (status >= 500 and not code):
         error.outcome = "unknown"
     return error

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import math
+import os
 import time
 from dataclasses import dataclass
 from typing import Self
@@ -10,7 +11,7 @@ from typing import Self
 from ._cluster import ROUND_PAUSE, Cluster
 from ._errors import Closed, Error, Locked, Unavailable
 from ._http import Request, escape
-from ._operations import Compare, decode_key
+from ._operations import Compare, decode_entry, decode_key
 from ._time import Duration, Stopwatch, milliseconds, seconds
 
 RENEWAL_TIMEOUT_MAX = 10
@@ -48,23 +49,28 @@ class AsyncLease:
         self._ttl = ttl
         self._renewed = renewed
         self._is_revoked = False
+        self._pid = os.getpid()
         # A lock that has counted as lost must stay lost, because its holder has stopped working.
         self._ends_when_overdue = False
         self._renewals = cluster.jobs.spawn(self._keep_alive())
 
     def is_valid(self) -> bool:
         """Returns whether the lease has at least a quarter of its TTL left. It sends no request."""
-        return not self._is_revoked and not self._renewals.done() and self._left() > 0
+        # A forked process has a copy of this object, but not its renewals.
+        is_renewing = self._pid == os.getpid() and not self._renewals.done()
+        return is_renewing and not self._is_revoked and self._left() > 0
 
     async def wait_ended(self, timeout: Duration | None = None) -> bool:
         """Waits until the lease has expired or is revoked. Returns False if the timeout comes first."""
         limit = None if timeout is None else seconds("timeout", timeout, may_be_zero=True)
+        self._cluster.check_loop()
         await asyncio.wait([self._renewals], timeout=limit)
         return self._renewals.done()
 
     async def revoke(self, *, timeout: Duration | None = None) -> None:
         """Ends the lease and deletes its keys. After Unavailable, it goes on in the background."""
         limit = self._cluster.timeout(timeout)
+        self._cluster.check_loop()
         self._is_revoked = True
         self._renewals.cancel()
         try:
@@ -252,4 +258,25 @@ class AsyncLock:
             await asyncio.sleep(ROUND_PAUSE)
             raise Unavailable(f"no member has renewed the lease of the lock {self.name!r} in time", "unavailable")
         lease._ends_when_overdue = True
-        return _Held(lease, key, lock["token"])
+        held = _Held(lease, key, lock["token"])
+        checks = self._cluster.jobs.spawn(self._end_when_deleted(held))
+        lease._renewals.add_done_callback(lambda _: checks.cancel())
+        return held
+
+    async def _end_when_deleted(self, held: _Held) -> None:
+        """Deleting the key releases the lock but keeps the lease, so the renewals would not notice.
+
+        This runs beside them, so that a slow read delays none.
+        """
+        period = self._ttl / 4
+        read = Request("GET", f"/v1/kv?key={escape(held.key)}", is_unlimited=True, quiet=min(period, POLL_SECONDS_MAX))
+        while True:
+            await asyncio.sleep(period)
+            try:
+                entries = (await self._cluster.call(read, None)).json()["kvs"]
+            except Error:
+                # A failed read says nothing about the key, and the renewals notice an outage.
+                continue
+            if not entries or decode_entry(entries[0]).create_revision != held.token:
+                held.lease._renewals.cancel()
+                return log.warning("lost the lock %r: its key was deleted", self.name)
