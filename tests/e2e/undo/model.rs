@@ -78,7 +78,7 @@ fn check(node: &Node, (wanted, found): (Key, Key), changes: &[Key], includes_lea
     };
     let case = format!("{line}: {wanted:?}, then {found:?}, then {changes:?}: {printed}");
     assert_eq!((read(node, "k/subject"), read(node, "k/second"), code), expected, "{case}");
-    assert_eq!(printed.contains("--exclude"), code == Some(1), "{case}");
+    assert_eq!(printed.contains("leave keys out with --exclude"), code == Some(1), "{case}");
     let is_aborted = planned != found && has_changed;
     assert_eq!(printed.contains("k/second\tnot updated: another key of the same"), is_aborted, "{case}");
     let counts = match (found, planned) {
