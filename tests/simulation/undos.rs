@@ -57,5 +57,5 @@ fn undo_under_faults_matches_model() {
 #[test]
 #[ignore = "a long run, for scripts/check"]
 fn long_undo_under_faults_matches_model() {
-    check_seeds(0..16, 20_000, &[undos::OUTLIVES_HISTORY, undos::SKIPS_KEY]);
+    check_seeds(0..16, 20_000, &[undos::OUTLIVES_HISTORY, undos::SKIPS_KEY, undos::STOPS, undos::RESUMES]);
 }

@@ -14,9 +14,10 @@ use raftkv_store::undo::{Leased, Policy, TXN_KEYS_MAX};
 use raftkv_store::{Block, Error, KeyRange, KeyValue, LeaseOption, Op, Outcome, Undo, UndoError};
 use tokio::time::{sleep, timeout};
 
+use crate::checkers::progress;
 use crate::models::store::StoreModel;
 use crate::reached::count_exempt;
-use crate::workloads::operations::{CLIENT_TIMEOUT, service};
+use crate::workloads::operations::{CLIENT_TIMEOUT, process, service};
 use crate::workloads::users::caller;
 use crate::world::faults::pick;
 use crate::world::{Millis, Shared, lock};
@@ -25,8 +26,8 @@ use crate::world::{Millis, Shared, lock};
 pub const OUTLIVES_HISTORY: &str = "undo: the history drops the revision of a running undo";
 pub const SKIPS_KEY: &str = "undo: a running undo skips a changed key";
 const CONFLICTS: &str = "undo: a key changes between the check and the first write";
-const STOPS: &str = "undo: a fault stops an undo";
-const RESUMES: &str = "undo: a repeat finishes an undo";
+pub const STOPS: &str = "undo: a fault stops an undo";
+pub const RESUMES: &str = "undo: a repeat finishes an undo";
 pub const CASES: [&str; 5] = [OUTLIVES_HISTORY, SKIPS_KEY, CONFLICTS, STOPS, RESUMES];
 
 const MARKER: &[u8] = b"other-client";
@@ -101,8 +102,15 @@ impl Round<'_> {
 
     /// Runs an undo at a random member, beside the other client.
     async fn undo_disturbed(&self, undo: Undo, rng: &mut Rng) -> Option<Result<UndoResult, UndoError>> {
-        let member = service(self.world, self.until, rng).await?;
-        let run = pin!(async { member.session(&caller()).start_undo(undo).await?.result().await });
+        let (id, generation, member) = process(self.world, self.until, rng).await?;
+        let crashes = rng.u32(0..5) == 0;
+        let run = pin!(async {
+            let mut running = member.session(&caller()).start_undo(undo).await?;
+            if crashes && running.progress.wait_for(|progress| progress.done > 0).await.is_ok() {
+                self.crash(id, generation);
+            }
+            running.result().await
+        });
         let disturb = async {
             let pause_millis = pick(rng, &[5, 30, 200, 2000]);
             loop {
@@ -119,6 +127,16 @@ impl Round<'_> {
             biased;
             outcome = run => Some(outcome),
             () = disturb => None,
+        }
+    }
+
+    /// Kills a member. An undo is so short that the usual faults rarely hit one that has begun.
+    fn crash(&self, id: u64, generation: u64) {
+        let mut world = lock(self.world);
+        if world.now() < self.until && world.is_up(id, generation) {
+            world.kill(id);
+            world.start_later(id, 200);
+            progress::update_majority(&mut world);
         }
     }
 
