@@ -11,6 +11,7 @@ use raftkv_front_end::http::body;
 use raftkv_front_end::http::error::ApiError;
 use raftkv_front_end::http::response::{ResponseBody, StreamAborted};
 use raftkv_json_types::{StatedOutcome, UndoBody, UndoLine};
+use raftkv_memory_budget::Charge;
 use raftkv_store::undo::{Leased, Policy, Reason};
 use raftkv_store::{Error, KeyRange, Repeat, RunningUndo, Undo, UndoError};
 
@@ -18,10 +19,12 @@ use super::{ApiRequest, HandlerResult, Success, fields, list};
 use crate::rest::body_rule::BodyRule;
 
 const BODY_BYTES_MAX: usize = 1 << 20;
+/// A set of short keys takes this many times the size of its JSON.
+const BODY_EXPANSION: usize = 8;
 
 /// Ignores the idempotency key, because a repeated undo writes no key twice.
 pub async fn post(request: &mut ApiRequest<'_>) -> HandlerResult {
-    let excluded = read_exclusions(request).await?;
+    let (excluded, charge) = read_exclusions(request).await?;
     let parameters = &mut request.parameters;
     let revision = parameters.number("revision")?;
     let keys = parameters.range()?.unwrap_or(KeyRange::ALL);
@@ -44,6 +47,8 @@ pub async fn post(request: &mut ApiRequest<'_>) -> HandlerResult {
         request.kv.preview_undo(&undo).await
     } else {
         let running = request.kv.start_undo(undo).await.map_err(|error| explain(error, revision))?;
+        // Many undos can wait for their turn, but only one runs.
+        drop(charge);
         if request.headers.accepts("ndjson") {
             let body = ResponseBody::stream(lines(running, revision));
             return Ok(Success::stream(service.position(), list::LINES, body));
@@ -54,17 +59,23 @@ pub async fn post(request: &mut ApiRequest<'_>) -> HandlerResult {
     Success::large_json(service.position(), &result, request.client)
 }
 
-/// Returns the keys that the body excludes. Any other field is an error unless the URL has it too,
-/// because `dry_run` in the body would have no effect.
-async fn read_exclusions(request: &mut ApiRequest<'_>) -> Result<BTreeSet<Vec<u8>>, ApiError> {
+/// Returns the keys that the body excludes, and the charge for their memory. Any other field is an
+/// error unless the URL has it too, because `dry_run` in the body would have no effect.
+async fn read_exclusions(request: &mut ApiRequest<'_>) -> Result<(BTreeSet<Vec<u8>>, Charge), ApiError> {
     let too_large = || ApiError::too_large("the body is larger than 1 MiB; exclude fewer keys, or use prefix=");
-    let body = body::read(request.client, request.body, BODY_BYTES_MAX, too_large).await?;
+    let mut body = body::read(request.client, request.body, BODY_BYTES_MAX, too_large).await?;
+    body.charge
+        .grow(BODY_EXPANSION * body.bytes.len())
+        .await
+        .map_err(|over| ApiError::write_failed(Error::from(over)))?;
     let error = match serde_json::from_slice::<UndoBody>(&decode_body(&body.bytes)) {
-        Ok(body) => return Ok(body.exclude.into_iter().map(|excluded| excluded.key).collect()),
+        Ok(UndoBody { exclude }) => {
+            return Ok((exclude.into_iter().map(|excluded| excluded.key).collect(), body.charge));
+        }
         Err(error) => error,
     };
     if BodyRule::Unused.is_harmless(request, &body.bytes) {
-        return Ok(BTreeSet::new());
+        return Ok((BTreeSet::new(), body.charge));
     }
     let advice =
         r#"; put parameters into the URL's query, and only exclusions into the body: {"exclude":[{"key":"a"}]}"#;

@@ -120,11 +120,12 @@ impl Session<'_> {
     /// Checks all keys of an undo, and starts to write them in a separate task.
     pub async fn start_undo(&self, undo: Undo) -> Result<RunningUndo, UndoError> {
         let permit = self.service.undos.acquire(self.account()).await;
-        let (source, plan) = self.check_undo(&undo).await?;
+        let (mut source, plan) = self.check_undo(&undo).await?;
         let is_atomic = plan.is_atomic();
         if !plan.tally.blocked.is_empty() {
             return Err(UndoError::Blocked(plan.tally.blocked));
         }
+        source.keep(*self, &undo)?;
 
         let (updates, progress) = watch::channel(UndoProgress { done: 0, total: plan.tally.counts.total() });
         let service = self.service.clone();
@@ -143,7 +144,7 @@ impl Session<'_> {
     async fn check_undo(&self, undo: &Undo) -> Result<(Source, Report), UndoError> {
         self.wait_for(Consistency::Linearizable).await?;
         self.authorize(Requirement::Read(&undo.keys)).await?;
-        let mut source = Source::open(*self, undo)?;
+        let mut source = Source::new(self.account(), undo);
         let mut rules = Rules::new(undo.policy, self.service.value_bytes_max);
         let mut report = Report::new(self.account(), undo);
         let mut exclusions = 0;
@@ -160,7 +161,6 @@ impl Session<'_> {
         if exclusions < undo.excluded.len() {
             return Err(UndoError::UnusedExclusion);
         }
-        source.end_check();
 
         let tally = &report.tally;
         if !tally.blocked.is_empty() {

@@ -2,11 +2,13 @@
 //!
 //! A revision never spans two chunks of the history, so the undo shares that one chunk. This costs
 //! nothing while the history has the chunk, too. After that, the chunk counts toward the budget.
+//!
+//! A check keeps nothing between its reads, because any number of previews can wait for their turn.
 
 use std::sync::Arc;
 
 use raftkv_base::blocking;
-use raftkv_memory_budget::Charge;
+use raftkv_memory_budget::{Account, Charge};
 
 use super::Undo;
 use crate::command::{Command, KeyRange};
@@ -24,8 +26,8 @@ const BUDGET_DIVISOR: usize = 2;
 
 /// The changes that an undo takes back, and a position among them.
 pub struct Source {
-    /// `None` if the history has no changes from the revision on.
-    chunk: Option<Arc<Chunk>>,
+    /// The chunk with the revision, or `None` during the check.
+    kept: Option<Arc<Chunk>>,
     /// The keys after the last batch, or `None` at the end.
     rest: Option<KeyRange<'static>>,
     /// The number of keys before `rest`.
@@ -33,65 +35,62 @@ pub struct Source {
     /// For each key, whether the check has found a later change. A compaction makes the store forget
     /// that a key was created and deleted again.
     had_changed: Vec<bool>,
-    selection: KeyRange<'static>,
-    is_checked: bool,
     batch_charge: Option<Charge>,
     chunk_charge: Charge,
 }
 
 impl Source {
-    /// Fails unless the history has the revision.
-    pub fn open(session: Session<'_>, undo: &Undo) -> Result<Self, Failed> {
-        let chunk = session.read_local(|state| {
-            let state = state.require(Requirement::Read(&undo.keys))?;
-            check_history(state, undo.revision)?;
-            Ok(state.share_changes(undo.revision))
-        })?;
-        Ok(Source {
-            chunk: chunk.value,
+    pub fn new(account: &Account, undo: &Undo) -> Self {
+        Source {
+            kept: None,
             rest: Some(undo.keys.clone()),
             position: 0,
             had_changed: Vec::new(),
-            selection: undo.keys.clone(),
-            is_checked: false,
             batch_charge: None,
-            chunk_charge: session.account().charge(0),
-        })
+            chunk_charge: account.charge(0),
+        }
     }
 
     pub fn is_at_end(&self) -> bool {
         self.rest.is_none()
     }
 
-    /// Returns to the first batch. From now on, the batches no longer need the history.
-    pub fn end_check(&mut self) {
-        self.rest = Some(self.selection.clone());
+    /// Ends the check, and returns to the first batch. From now on, the batches no longer need the
+    /// history. Fails if it has just dropped the revision.
+    pub fn keep(&mut self, session: Session<'_>, undo: &Undo) -> Result<(), Failed> {
+        let chunk = session.read_local(|state| {
+            let state = state.require(Requirement::Read(&undo.keys))?;
+            Ok(find_chunk(state, undo.revision)?)
+        })?;
+        self.kept = chunk.value;
+        self.rest = Some(undo.keys.clone());
         self.position = 0;
-        self.is_checked = true;
         self.batch_charge = None;
+        Ok(())
     }
 
     /// Reads the next batch, with the current condition of its keys. After a failure, the next call
     /// reads the same batch.
     pub async fn next_batch(&mut self, session: Session<'_>, undo: &Undo) -> Result<Vec<ChangedKey>, Failed> {
         self.batch_charge = None;
-        let (Some(chunk), Some(keys)) = (self.chunk.clone(), self.rest.clone()) else { return Ok(Vec::new()) };
-        if self.is_checked && !session.service.has_changes_after(undo.revision - 1) {
+        let Some(keys) = self.rest.clone() else { return Ok(Vec::new()) };
+        if let Some(chunk) = &self.kept
+            && !session.service.has_changes_after(undo.revision - 1)
+        {
             let bytes_max = session.account().budget().bytes_max() / BUDGET_DIVISOR;
             self.chunk_charge.resize(bytes_max.min(chunk.size_bytes() as usize));
         }
 
-        let (revision, is_checked) = (undo.revision, self.is_checked);
+        let (revision, kept) = (undo.revision, self.kept.clone());
         let caller = session.caller.clone();
         let keys_max = TXN_KEYS_MAX.get();
         let read = move |state: Guarded<'_>, work_limit: &WorkLimit| {
             let state = state.require(Requirement::Read(&keys))?;
-            if !is_checked {
-                check_history(state, revision)?;
-            }
+            let chunk = if kept.is_some() { kept.clone() } else { find_chunk(state, revision)? };
+            let changes = chunk.iter().flat_map(|chunk| chunk.changes_of(&keys));
             let mut batch: Vec<ChangedKey> = Vec::new();
             let mut size = TxnSize::default();
-            for change in chunk.changes_of(&keys).filter(|change| change.revision == revision) {
+            for change in changes.filter(|change| change.revision == revision) {
                 size = size.with_bytes(change.key.len(), value_bytes(change.before));
                 if !size.fits(keys_max) {
                     let rest = batch.last().map(|last| keys.after(last.key()));
@@ -114,7 +113,7 @@ impl Source {
 
         for changed in &mut batch {
             changed.is_excluded = undo.excluded.contains(changed.key());
-            if !self.is_checked {
+            if self.kept.is_none() {
                 self.had_changed.push(changed.since != Since::Unchanged);
             } else if self.had_changed[self.position] && changed.since == Since::Unchanged {
                 changed.since = Since::Changed;
@@ -128,17 +127,19 @@ impl Source {
 impl Drop for Source {
     /// This may be the last owner of a million values.
     fn drop(&mut self) {
-        if let Some(chunk) = self.chunk.take().filter(|chunk| chunk.len() > FREED_INLINE_CHANGES_MAX.get()) {
+        if let Some(chunk) = self.kept.take().filter(|chunk| chunk.len() > FREED_INLINE_CHANGES_MAX.get()) {
             blocking::drop_later(chunk);
         }
     }
 }
 
-fn check_history(state: &State, revision: u64) -> Result<(), Error> {
+/// Returns the chunk with a revision, or `None` if the history has no changes from there on.
+fn find_chunk(state: &State, revision: u64) -> Result<Option<Arc<Chunk>>, Error> {
     if !state.has_changes_after(revision - 1) {
         return Err(Error::BeforeHistory(state.oldest_moment()));
     }
-    Ok(state.check_revision(revision)?)
+    state.check_revision(revision)?;
+    Ok(state.share_changes(revision))
 }
 
 fn value_bytes(version: Version<'_>) -> usize {

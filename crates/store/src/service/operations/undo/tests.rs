@@ -1,6 +1,7 @@
 //! Tests what other clients and faults do to an undo, at exact points between its transactions.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use raftkv_channels::Request;
 use raftkv_json_types::UndoResult;
@@ -85,6 +86,19 @@ fn restored(member: &Member) -> usize {
 
 fn skipped(result: &UndoResult) -> Vec<(Vec<u8>, &str)> {
     result.keys.iter().filter_map(|skipped| Some((skipped.key.clone(), skipped.reason.as_deref()?))).collect()
+}
+
+/// Only one undo runs at a time, but any number of previews.
+#[tokio::test(start_paused = true)]
+async fn check_does_not_keep_the_revision() {
+    let (mut member, undo) = delete_keys(MANY);
+    let (service, caller) = (member.service.clone(), caller());
+    let owners = || Arc::strong_count(&service.state().unwrap().share_changes(undo.revision).unwrap());
+    let (session, before) = (service.session(&caller), owners());
+    let (mut source, _) = member.serve(session.check_undo(&undo), Member::commit).await.unwrap();
+    assert_eq!(owners(), before);
+    source.keep(session, &undo).unwrap();
+    assert_eq!(owners(), before + 1);
 }
 
 #[tokio::test(start_paused = true)]
