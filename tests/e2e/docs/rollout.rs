@@ -111,6 +111,9 @@ fn rollout_reverts_bad_and_refuses_old_commits() {
         ),
         step("cmp /etc/raftkv/web/config/site.conf exported/site.conf", None),
         step(&format!("commit third return\n{job}\n{}", fetch("third")), Some(&format!("{applied}\nthird"))),
+        // The server skips a key whose path has another file.
+        step("echo 1 > /etc/raftkv/web/config/fix\necho 2 > config/fix\ncommit fourth return", None),
+        step(&format!("{job} > log || echo failed\nrm config/fix\ngrep -c ' rejected$' log"), Some("failed\n1")),
         step(&format!("git checkout -q HEAD~2\n{job} || echo failed"), Some("HEAD lacks …\nfailed")),
         step(&format!("{ADMINISTRATOR}{revert}\n{}", fetch("first")), Some(&format!("{reverted}\nfirst"))),
     ]);

@@ -37,6 +37,34 @@ fn rejected_push_is_taken_back() {
     assert_eq!(watcher.log().matches("warning").count(), 1, "{}", watcher.log());
 }
 
+/// A file watch or a bind mount holds the directory open, and would not follow to a new one.
+#[test]
+fn emptied_directory_stays_until_a_file_needs_its_name() {
+    let cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster);
+    let full = [("a", "1"), ("d/e/f", "1")];
+    push(&shell, &full);
+    shell.must_run(ONCE);
+    let path = shell.dir.join("config/d/e");
+    let held = File::open(&path).unwrap();
+
+    push(&shell, &[("a", "1")]);
+    shell.must_fail(&format!("{ONCE} --check false"), 6, &["rejected"]);
+    shell.must_run(ONCE);
+    assert!(names_in(&path).is_empty());
+    push(&shell, &full);
+    shell.must_run(ONCE);
+    assert_eq!(identity(&path).0, held.metadata().unwrap().ino());
+
+    push(&shell, &[("a", "1")]);
+    shell.must_run(ONCE);
+    push(&shell, &[("a", "1"), ("d", "2")]);
+    shell.must_fail(&format!("{ONCE} --check false"), 6, &["rejected"]);
+    assert!(path.is_dir());
+    shell.must_run(ONCE);
+    assert_eq!(shell.read("config/d"), "2");
+}
+
 #[test]
 fn lost_connection_does_not_retry_a_rejected_push() {
     let mut cluster = Cluster::start(1);

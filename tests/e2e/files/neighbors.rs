@@ -63,6 +63,35 @@ fn other_files_stay_and_edits_are_repaired() {
 }
 
 #[test]
+fn hotfix_is_adopted_once_it_equals_its_key() {
+    let cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster);
+    push(&shell, &[("a", "1")]);
+    shell.must_run(ONCE);
+    let hotfix = shell.dir.join("config/d/fix");
+    write_files(&shell.dir.join("config"), &files(&[("d/fix", "same")]));
+    let before = (identity(&hotfix), mode_of(&hotfix));
+    let skipped_keys = || {
+        let report = "echo $RAFTKV_SKIPPED_KEYS >> skipped";
+        shell.write("skipped", "");
+        let (code, _) = run_once(&cluster, raftkv(&[]), &["--check", report, "--", "sh", "-c", report]);
+        (code, shell.read("skipped"))
+    };
+    push(&shell, &[("a", "1"), ("d/fix", "sam")]);
+    assert_eq!(skipped_keys(), (Some(6), "1\n1\n".to_owned()));
+
+    push(&shell, &[("a", "1"), ("d/fix", "same")]);
+    shell.must_fail(&format!("{ONCE} --check false"), 6, &["rejected"]);
+    assert_eq!((identity(&hotfix), mode_of(&hotfix)), before);
+    assert_eq!(skipped_keys(), (Some(0), "0\n0\n".to_owned()));
+    assert_eq!((identity(&hotfix), mode_of(&hotfix)), (before.0, 0o600));
+
+    push(&shell, &[("a", "1"), ("d/fix", "later")]);
+    shell.must_run(ONCE);
+    assert_eq!(shell.read("config/d/fix"), "later");
+}
+
+#[test]
 fn links_in_the_directory_are_never_followed() {
     let cluster = Cluster::start(1);
     let shell = Shell::new(&cluster);
@@ -137,4 +166,23 @@ fn printed_command_converts_an_old_watchers_link() {
     shell.must_run(once);
     assert_eq!(names_in(&parent), ["config"]);
     assert_eq!(read_files(&parent.join("config")).unwrap(), files(&[("d/a", "1")]));
+}
+
+#[test]
+fn printed_commands_convert_a_link_to_outdated_files() {
+    let cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster);
+    push(&shell, &[("a", "2")]);
+    let (parent, old) = (shell.dir.join("it's"), files(&[("a", "1"), ("__pycache__/a.pyc", "1")]));
+    write_files(&parent.join(".config.raftkv/2-18f3/files"), &old);
+    symlink(".config.raftkv/2-18f3/files", parent.join("config")).unwrap();
+
+    let once = "watch web/ --prefix --files it's/config/ --once";
+    for advice in ["convert it", "move it aside"] {
+        let error = shell.must_fail(once, 3, &[advice]);
+        stdout_of(command("sh").args(["-c", error.lines().last().unwrap()]).current_dir(&shell.dir));
+    }
+    shell.must_run(once);
+    assert_eq!(read_files(&parent.join("config")).unwrap(), files(&[("a", "2")]));
+    assert_eq!(read_files(&parent.join("config.old")).unwrap(), old);
 }

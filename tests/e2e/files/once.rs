@@ -28,7 +28,7 @@ fn exit_code_tells_current_from_whole_and_unusable() {
 }
 
 #[test]
-fn directory_with_a_deleted_file_is_not_whole() {
+fn directory_with_a_deleted_or_edited_file_is_not_whole() {
     let mut cluster = Cluster::start(1);
     let shell = Shell::new(&cluster);
     push(&shell, &[("a", "1"), ("d/b", "1")]);
@@ -41,8 +41,10 @@ fn directory_with_a_deleted_file_is_not_whole() {
 
     cluster.nodes[0].kill();
     assert_eq!(shell.run(&format!("{ONCE} --timeout 200ms")).0, Some(3));
-    write_files(&shell.dir.join("config"), &files(&[("d/b", "a manual fix")]));
-    assert_eq!(shell.run(&format!("{ONCE} --timeout 200ms")).0, Some(6));
+    for (content, code) in [("", 3), ("2", 3), ("11", 3), ("1", 6)] {
+        write_files(&shell.dir.join("config"), &files(&[("d/b", content)]));
+        assert_eq!(shell.run(&format!("{ONCE} --timeout 200ms")).0, Some(code), "{content:?}");
+    }
 }
 
 #[test]
@@ -62,5 +64,6 @@ fn export_fills_a_volume_and_leaves_no_state() {
     assert_eq!(identity(&config.join("d/b")), exported);
     push(&shell, &[("a", "2")]);
     shell.must_run(ONCE);
-    assert_eq!(names_in(&config), [".raftkv", "a", "lost+found"]);
+    assert_eq!(read_files(&config).unwrap(), files(&[("a", "2")]));
+    assert_eq!(names_in(&config), [".raftkv", "a", "d", "lost+found"]);
 }

@@ -40,6 +40,25 @@ fn directory_catches_up_after_restart_and_outage() {
     assert!(!watcher.log().contains("warning"), "{}", watcher.log());
 }
 
+/// Python and nginx take a file with the same size and the same whole second for unchanged.
+#[test]
+fn changed_file_gets_a_later_second() {
+    let cluster = Cluster::start(1);
+    let (shell, node) = (Shell::new(&cluster), &cluster.nodes[0]);
+    put(node, "web/a", "0");
+    shell.must_run(ONCE);
+    // With this time, the updates are too quick for the clock on any machine.
+    let path = shell.dir.join("config/a");
+    File::open(&path).unwrap().set_modified(SystemTime::now() + std::time::Duration::from_secs(600)).unwrap();
+    let second = || fs::metadata(&path).unwrap().mtime();
+    for value in ["1", "2"] {
+        let before = second();
+        put(node, "web/a", value);
+        shell.must_run(ONCE);
+        assert_eq!(second(), before + 1);
+    }
+}
+
 #[test]
 fn executable_bit_follows_the_reserved_keys() {
     let cluster = Cluster::start(1);

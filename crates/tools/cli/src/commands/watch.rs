@@ -31,8 +31,8 @@ delete), RAFTKV_EVENT_KEY and RAFTKV_EVENT_REVISION. If it fails, the watch prin
 read from the terminal. A signal that stops the watch also goes to a running command, which is killed after 10s.
 
 With --files, COMMAND instead runs once DIR is up to date and after each later change, and is retried if it fails. It
-and the check get only RAFTKV_EVENT_REVISION. DIR does not change while they run, and the changes of that time become
-one update.
+and the check get only RAFTKV_EVENT_REVISION, and RAFTKV_SKIPPED_KEYS with the number of keys that have no file. DIR
+does not change while they run, and the changes of that time become one update.
 
 Examples:
   raftkv watch config/db

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use raftkv_base::message::quote;
 use raftkv_base::{Backoff, counted};
 use raftkv_client::{Client, Error, Range, Update};
 use tokio::sync::watch;
@@ -96,7 +97,18 @@ impl WatchFiles {
 }
 
 fn unusable(directory: &Path, error: &files::Error) -> CommandError {
-    CommandError::File(format!("cannot use {}: {error}", directory.display()))
+    let mut message = format!("cannot use {}: {error}", directory.display());
+    if let (files::Error::OtherContent(_), Some(name)) = (error, directory.file_name()) {
+        let mut aside = name.to_owned();
+        aside.push(".old");
+        message += &format!(
+            ". If the keys should replace all of this directory, as after a watcher of 0.8, move it aside and start \
+             again:\n  mv {} {}",
+            quote(directory.with_file_name(name)),
+            quote(directory.with_file_name(aside))
+        );
+    }
+    CommandError::File(message)
 }
 
 fn stale(directory: &Path, why: &str) -> CommandError {

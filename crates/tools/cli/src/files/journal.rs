@@ -10,8 +10,10 @@
 //! any subset of the steps, and can itself be interrupted and repeated.
 
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::time::{Duration, UNIX_EPOCH};
 
 use rustix::fs::{FileType, fstat};
 use serde::{Deserialize, Serialize};
@@ -91,8 +93,10 @@ fn prepare(
     let mut steps = Vec::new();
     for (mut action, path) in planned {
         check_stop()?;
+        let mut replaced = None;
         if action == Action::Replace {
             let (parent, name) = state.root.locate(path.as_bytes()).map_err(at(path.as_path()))?;
+            replaced = parent.status(name).map_err(at(path.as_path()))?;
             // Some file systems have no hard links, and Linux denies one to another user's file.
             if parent.hard_link(name, &state.private, &old_name(steps.len())).is_err() {
                 steps.push((Action::Remove, path.clone()));
@@ -105,6 +109,9 @@ fn prepare(
         } else if let (Action::Add | Action::Replace, Some(entry)) = (action, next.files.get_mut(&path)) {
             let bytes = &tree.files[&path].bytes;
             let file = state.private.write(&name, bytes, entry.mode).map_err(at(path.as_path()))?;
+            if let Some(replaced) = replaced {
+                date_after(&file, replaced).map_err(at(path.as_path()))?;
+            }
             entry.seen = Some((fstat(&file)?.into(), bytes.clone()));
         }
         steps.push((action, path));
@@ -117,6 +124,18 @@ fn prepare(
         }
     }
     Ok(steps)
+}
+
+/// Gives a file a later whole second than the one that it replaces. Python's bytecode cache and nginx's
+/// ETag compare only that second and the size.
+fn date_after(file: &File, replaced: Status) -> io::Result<()> {
+    let (seconds, _) = replaced.modified;
+    if file.metadata()?.mtime() <= seconds
+        && let Some(later) = UNIX_EPOCH.checked_add(Duration::from_secs(seconds.unsigned_abs() + 1))
+    {
+        file.set_modified(later)?;
+    }
+    Ok(())
 }
 
 fn run(state: &State, number: usize, action: Action, path: &SafePath) -> io::Result<()> {
@@ -159,8 +178,10 @@ fn undo(state: &State, number: usize, action: Action, path: &SafePath) -> io::Re
             let (parent, name) = state.root.locate(path.as_bytes())?;
             set_mode(&parent, name, inode, old)
         }
-        // The directory returns with its first file.
-        Action::RemoveDirectory => Ok(()),
+        Action::RemoveDirectory => {
+            let (parent, name) = state.root.locate(path.as_bytes())?;
+            parent.create_directory(name, state.access.directory_mode).map(drop)
+        }
     }
 }
 

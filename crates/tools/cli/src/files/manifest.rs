@@ -50,6 +50,10 @@ impl Entry {
     pub fn new(bytes: &[u8], mode: u32) -> Self {
         Entry { size_bytes: bytes.len() as u64, hash: xxh3_64(bytes), mode, seen: None }
     }
+
+    pub fn has_content(&self, bytes: &[u8]) -> bool {
+        *self == Entry::new(bytes, self.mode)
+    }
 }
 
 impl PartialEq for Entry {

@@ -64,7 +64,7 @@ impl Plan {
             planner.drop_file(path, entry).map_err(at(path.as_path()))?;
         }
         for path in current.directories.iter().rev() {
-            planner.keep_or_drop_directory(path, needed.contains_key(path.as_bytes())).map_err(at(path.as_path()))?;
+            planner.keep_or_drop_directory(path).map_err(at(path.as_path()))?;
         }
         let mut plan = planner.plan;
         for (path, _) in needed.iter().filter(|(_, place)| **place == Place::Free) {
@@ -103,6 +103,9 @@ impl<'a> Planner<'a> {
             (Ok(Some(found)), Some(own)) if found.kind != FileType::Directory => {
                 self.compare(path, found, own, bytes, mode)?
             }
+            (Ok(Some(found)), None) if self.can_adopt(path, found, bytes)? => {
+                self.compare(path, found, &Entry::new(bytes, found.mode), bytes, mode)?
+            }
             (Ok(Some(found)), _) if found.kind != FileType::Directory || !self.has_only_own(path.as_bytes())? => {
                 self.plan.skipped.push((path.clone(), Unusable::Collision));
                 return Ok(());
@@ -115,6 +118,13 @@ impl<'a> Planner<'a> {
         self.plan.steps.extend(action.map(|action| (action, path.clone())));
         self.plan.next.files.insert(path.clone(), entry);
         Ok(())
+    }
+
+    /// Returns whether another program's file, which was just found, equals its key.
+    fn can_adopt(&self, path: &SafePath, found: Status, bytes: &[u8]) -> io::Result<bool> {
+        let is_equal = self.read(path, found, bytes.len() as u64)?.as_deref() == Some(bytes);
+        // On macOS, the file that was found as `a` may be the one of the key `A`.
+        Ok(is_equal && self.open.1.names()?.iter().any(|name| name == split_name(path.as_bytes()).1))
     }
 
     /// Returns the action that gives one of the writer's files these bytes and this mode, and the
@@ -133,11 +143,12 @@ impl<'a> Planner<'a> {
         {
             return Ok((None, own.clone()));
         }
-        let content = self.read(path, found, own, bytes.len() as u64)?;
+        let content = self.read(path, found, own.size_bytes.max(bytes.len() as u64))?;
         let mut entry = Entry::new(bytes, mode);
         let owner = self.state.access.owner;
-        // A command may give the files away with chown, so only a new writer insists on its owner.
-        let is_new_writer = self.current.access.is_none_or(|access| access.owner != owner);
+        // A command may give the files away with chown, so only a file's new writer insists on its owner.
+        let is_new_writer =
+            self.current.access.is_none_or(|access| access.owner != owner) || !self.current.files.contains_key(path);
         let action = if content.as_deref() != Some(&bytes[..]) || (is_new_writer && found.owner != owner) {
             Some(Action::Replace)
         } else if found.mode == mode {
@@ -158,7 +169,7 @@ impl<'a> Planner<'a> {
     fn drop_file(&mut self, path: &'a SafePath, own: &Entry) -> io::Result<()> {
         match self.find(path)? {
             Ok(Some(found)) if found.kind != FileType::Directory => {
-                if is_edited(self.read(path, found, own, 0)?.as_deref(), found, own) {
+                if is_edited(self.read(path, found, own.size_bytes)?.as_deref(), found, own) {
                     self.plan.repairs.push(Notice::Edited(path.clone()));
                 }
                 self.plan.steps.push((Action::Remove, path.clone()));
@@ -169,14 +180,16 @@ impl<'a> Planner<'a> {
         Ok(())
     }
 
-    fn keep_or_drop_directory(&mut self, path: &'a SafePath, is_needed: bool) -> io::Result<()> {
+    /// Keeps even an empty directory unless a file needs its name, because file watches and bind mounts
+    /// would not follow to a new one.
+    fn keep_or_drop_directory(&mut self, path: &'a SafePath) -> io::Result<()> {
         if self.place(path.as_bytes())? != Place::Directory {
             return Ok(());
         }
-        if is_needed || !self.has_only_own(path.as_bytes())? {
-            self.plan.next.directories.insert(path.clone());
-        } else {
+        if path.parents().chain([path.as_bytes()]).any(|path| self.plan.next.files.contains_key(path)) {
             self.plan.steps.push((Action::RemoveDirectory, path.clone()));
+        } else {
+            self.plan.next.directories.insert(path.clone());
         }
         Ok(())
     }
@@ -194,13 +207,13 @@ impl<'a> Planner<'a> {
         self.open.1.status(name).map(Ok)
     }
 
-    /// Reads the file that was just found, as far as it can equal its entry or a value of this size.
+    /// Reads the file that was just found, as far as it can equal a value of this size.
     /// Returns `None` if it is no regular file, or unreadable.
-    fn read(&self, path: &SafePath, found: Status, own: &Entry, size_bytes: u64) -> io::Result<Option<Vec<u8>>> {
+    fn read(&self, path: &SafePath, found: Status, size_bytes: u64) -> io::Result<Option<Vec<u8>>> {
         if found.kind != FileType::RegularFile {
             return Ok(None);
         }
-        match self.open.1.read(split_name(path.as_bytes()).1, size_bytes.max(own.size_bytes) + 1) {
+        match self.open.1.read(split_name(path.as_bytes()).1, size_bytes + 1) {
             Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(None),
             read => read.map(Some),
         }

@@ -23,9 +23,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::directory::{Directory, SETGID, is_obstacle};
-use super::manifest::{Access, Manifest};
+use super::manifest::{Access, Entry, Manifest};
 use super::mode::Mode;
-use super::names::STATE_DIRECTORY;
+use super::names::{STATE_DIRECTORY, SafePath};
 use super::{Error, at};
 
 pub const MANIFEST: &[u8] = b"manifest";
@@ -97,7 +97,7 @@ impl State {
         found.and_then(|found| found.is_same(&self.private)).unwrap_or(false)
     }
 
-    /// Returns whether the tree has all files of a committed update, and no open one.
+    /// Returns whether the tree has the unedited files of a committed update, and no open update.
     pub fn is_whole(&self) -> io::Result<bool> {
         is_whole(&self.root, &self.private)
     }
@@ -132,18 +132,23 @@ impl State {
     }
 }
 
-/// Looks for each file, because `rm -r DIR/*` leaves the manifest. An edited file counts, so that a
-/// manual fix during an outage does not keep its service from starting.
+/// Reads each file, because the manifest does not show what another program has deleted or edited.
 fn is_whole(root: &Directory, private: &Directory) -> io::Result<bool> {
     let Some(Manifest { access: Some(_), files, .. }) = load(private, MANIFEST)? else { return Ok(false) };
-    for path in files.keys() {
-        match root.locate(path.as_bytes()).and_then(|(parent, name)| parent.status(name)) {
-            Ok(Some(found)) if found.kind != FileType::Directory => {}
+    for (path, entry) in &files {
+        match is_intact(root, path, entry) {
+            Ok(true) => {}
             Err(error) if !is_obstacle(&error) => return Err(at(path.as_path())(error)),
-            Ok(_) | Err(_) => return Ok(false),
+            Ok(false) | Err(_) => return Ok(false),
         }
     }
     Ok(!private.has(JOURNAL)?)
+}
+
+fn is_intact(root: &Directory, path: &SafePath, entry: &Entry) -> io::Result<bool> {
+    let (parent, name) = root.locate(path.as_bytes())?;
+    let is_file = parent.status(name)?.is_some_and(|found| found.kind == FileType::RegularFile);
+    Ok(is_file && entry.has_content(&parent.read(name, entry.size_bytes + 1)?))
 }
 
 fn load<T: DeserializeOwned>(private: &Directory, name: &[u8]) -> io::Result<Option<T>> {

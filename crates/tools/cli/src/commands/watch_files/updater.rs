@@ -33,6 +33,13 @@ pub enum Failure {
     Temporary(String),
 }
 
+/// What the check and the command learn about an update.
+#[derive(Clone, Copy)]
+struct Event {
+    revision: u64,
+    skipped_keys: usize,
+}
+
 pub struct Updater<'a> {
     /// Shared with the thread that writes, so that a drop can wait for that thread.
     mirror: Arc<Mutex<Mirror>>,
@@ -44,8 +51,8 @@ pub struct Updater<'a> {
     /// Whether the latest snapshot has passed the check. If not, the next one is checked and announced
     /// even if it changes no file.
     is_accepted: bool,
-    /// The revision for which the command has not succeeded yet.
-    unannounced: Option<u64>,
+    /// The update for which the command has not succeeded yet.
+    unannounced: Option<Event>,
 }
 
 impl<'a> Updater<'a> {
@@ -87,7 +94,8 @@ impl<'a> Updater<'a> {
             }
         };
 
-        let kept = match self.run_check(revision).await {
+        let event = Event { revision, skipped_keys: counts.skipped };
+        let kept = match self.run_check(event).await {
             Ok(0) => self.with_mirror(Mirror::commit).await.map_err(|error| failed(error.to_string())),
             Ok(code) => Err(Failure::Rejected(format!(
                 "the check has rejected revision {revision} (exit code {code}); {directory} keeps its previous files"
@@ -104,33 +112,34 @@ impl<'a> Updater<'a> {
         if counts.files == 0 {
             warn(format_args!("warning: the cluster has no files under \"{prefix}\"; check the prefix"));
         }
-        self.unannounced = Some(revision);
+        self.unannounced = Some(event);
         Ok(counts)
     }
 
     /// Runs the user's command, unless it has succeeded since the last change.
     pub async fn run_command(&mut self) -> Result<(), String> {
-        let (Some(revision), [program, arguments @ ..]) = (self.unannounced, self.command) else { return Ok(()) };
+        let (Some(event), [program, arguments @ ..]) = (self.unannounced, self.command) else { return Ok(()) };
         let mut command = Command::new(program);
         command.args(arguments);
         let program = program.display().to_string();
-        match self.run(command, &program, revision).await? {
+        match self.run(command, &program, event).await? {
             0 => self.unannounced = None,
-            code => return Err(format!("{program} has failed for revision {revision} (exit code {code})")),
+            code => return Err(format!("{program} has failed for revision {} (exit code {code})", event.revision)),
         }
         Ok(())
     }
 
-    async fn run_check(&mut self, revision: u64) -> Result<u8, String> {
+    async fn run_check(&mut self, event: Event) -> Result<u8, String> {
         let Some(check) = self.check else { return Ok(0) };
         let mut shell = Command::new("/bin/sh");
         shell.args(["-c", check]);
-        self.run(shell, "the check", revision).await
+        self.run(shell, "the check", event).await
     }
 
     /// Runs a program, and returns its exit code.
-    async fn run(&mut self, mut command: Command, name: &str, revision: u64) -> Result<u8, String> {
-        command.stdin(Stdio::null()).env("RAFTKV_EVENT_REVISION", revision.to_string());
+    async fn run(&mut self, mut command: Command, name: &str, event: Event) -> Result<u8, String> {
+        command.stdin(Stdio::null()).env("RAFTKV_EVENT_REVISION", event.revision.to_string());
+        command.env("RAFTKV_SKIPPED_KEYS", event.skipped_keys.to_string());
         let failed = |error| format!("cannot run {name}: {error}");
         let (group, _child) = ProcessGroup::spawn(command).map_err(failed)?;
 
