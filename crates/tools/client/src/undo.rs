@@ -50,11 +50,10 @@ impl Client {
     /// As for [`Client::undo`], except that blocked keys are part of the result.
     pub async fn preview_undo(&self, undo: &Undo) -> Result<UndoResult, Error> {
         let request = undo.request().parameter("dry_run", "true").reads();
-        let member = self.liveness.current();
         tokio::select! {
             biased;
             response = self.send_long(request) => response?.json(),
-            error = self.until_down(member) => Err(error),
+            error = self.until_down(|| self.liveness.current()) => Err(error),
         }
     }
 
@@ -98,17 +97,19 @@ impl Client {
         tokio::select! {
             biased;
             result = follow => result,
-            _ = self.until_down(member) => Err(lost("the member no longer responds")),
+            _ = self.until_down(|| member) => Err(lost("the member no longer responds")),
         }
     }
 
     /// Returns an error once a member no longer responds within the request timeout.
-    async fn until_down(&self, member: usize) -> Error {
+    ///
+    /// The loss of a race is not enough, because an undo cannot move, and a slow member finishes it.
+    async fn until_down(&self, member: impl Fn() -> usize) -> Error {
         loop {
             sleep(self.current_timeout()).await;
             // Any response will do, because a proxy may hide this path.
             if let Err(error @ Error::NotApplied(_)) =
-                self.send_to(member, ClientRequest::new(Method::GET, "/livez")).await
+                self.send_to(member(), ClientRequest::new(Method::GET, "/livez")).await
             {
                 return error;
             }
