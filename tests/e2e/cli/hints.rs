@@ -8,7 +8,7 @@ use std::process::Stdio;
 use raftkv_test_support::shell::Shell;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::harness::{Cluster, KillOnDrop, free_port, raftkv, run, wait_for};
+use crate::harness::{Cluster, KillOnDrop, free_port, raftkv, request, run, wait_for};
 
 #[test]
 fn forgotten_prefix_gets_a_hint() {
@@ -149,6 +149,25 @@ fn line_break_in_a_name_starts_no_log_line() {
     node.start();
     let log = wait_for("a line about the target", || Some(node.log()).filter(|log| log.contains("forged")));
     assert!(!log.contains("\nforged"), "{log}");
+}
+
+#[test]
+fn delete_with_a_null_bound_is_rejected() {
+    let cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster);
+    shell.must_run("put v null");
+    for op in [
+        r#"{"delete":{"start":"u/2","end":null}}"#,
+        r#"{"delete":{"start":null,"end":"w"}}"#,
+        r#"{"txn":{"then":[{"delete":{"start":"u/2","end":null}}]}}"#,
+    ] {
+        let txn = format!(r#"{{"then":[{op}]}}"#);
+        assert_eq!(request("POST", cluster.nodes[0].port, "/v1/txn", txn.as_bytes()).unwrap().status, 400, "{op}");
+        shell.must_fail(&format!("txn {txn}"), 2, &["of a delete is null"]);
+    }
+    // Many serializers write null for each unused field.
+    shell.must_run(r#"txn {"then":[{"delete":{"key":"a","start":null,"end":null}}]}"#);
+    assert_eq!(shell.must_run("get v").trim_end(), "null");
 }
 
 #[test]

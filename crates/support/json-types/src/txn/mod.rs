@@ -8,6 +8,7 @@ mod result;
 
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 pub use self::result::{OpResult, PrevValue, TxnResult};
 
@@ -28,14 +29,18 @@ pub struct Txn {
 }
 
 impl Txn {
-    /// Parses a transaction, or returns a message that says what is wrong with it.
+    /// Parses a transaction.
+    ///
+    /// # Errors
+    ///
+    /// Returns a message that says what is wrong with the JSON.
     pub fn from_json(json: &[u8]) -> Result<Self, String> {
-        serde_json::from_slice(json).map_err(|error| {
+        let txn = serde_json::from_slice(json).map_err(|error| {
             if let Err(syntax) = serde_json::from_slice::<IgnoredAny>(json) {
                 return format!("invalid transaction: it is not valid JSON: {syntax}");
             }
             // serde_json reports an enum with a wrong number of fields as a syntax error.
-            if error.is_syntax() && serde_json::from_slice::<serde_json::Value>(json).is_ok() {
+            if error.is_syntax() && serde_json::from_slice::<Value>(json).is_ok() {
                 let (line, column) = (error.line(), error.column());
                 return format!(
                     "invalid transaction: unexpected value at line {line} column {column}; each operation must be an \
@@ -43,8 +48,26 @@ impl Txn {
                 );
             }
             format!("invalid transaction: {error}")
-        })
+        })?;
+        // Few transactions have a null, so most are parsed only once.
+        let has_null = json.windows(4).any(|word| word == b"null");
+        if has_null && serde_json::from_slice(json).is_ok_and(|txn| deletes_to_null(&txn)) {
+            return Err("invalid transaction: \"start\" or \"end\" of a delete is null; give it a key, or omit it to \
+                        delete all keys on that side"
+                .to_owned());
+        }
+        Ok(txn)
     }
+}
+
+/// Returns whether a delete has a range with a null bound, as an unset variable leaves it.
+fn deletes_to_null(txn: &Value) -> bool {
+    let mut ops = ["then", "else"].into_iter().filter_map(|branch| txn.get(branch)?.as_array()).flatten();
+    ops.any(|op| {
+        let bounds = ["/delete/start", "/delete/end"].map(|bound| op.pointer(bound));
+        matches!(bounds, [Some(Value::String(_)), Some(Value::Null)] | [Some(Value::Null), Some(Value::String(_))])
+            || op.get("txn").is_some_and(deletes_to_null)
+    })
 }
 
 /// A condition on one of `value`, `exists`, `create_revision`, `mod_revision`, `version` and
