@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::archive::{put_archived, schedule};
 use super::{files, text, wait_backup, wait_status};
 use crate::disk::data_directory::Directory;
-use crate::harness::{Cluster, wait_for};
+use crate::harness::{Cluster, command, stdout_of, wait_for};
 use crate::shell::Shell;
 
 /// Version 0.2 wrote such paths. This version cannot read the files, so their content is arbitrary.
@@ -80,6 +80,46 @@ fn flattened_copy_restores_with_its_archive() {
     let listed = shell.must_run("list-backups incomplete");
     let (timeline, _) = listed.split_once('\t').unwrap();
     shell.must_run(&format!("delete-backups incomplete --timeline {timeline} --yes"));
+}
+
+/// A second `cp -r backups copy` creates `copy/backups`.
+#[test]
+fn newer_copy_inside_a_copy_is_refused() {
+    let mut cluster = Cluster::start(1);
+    let target = schedule(&mut cluster, &[]);
+    let shell = Shell::new(&cluster);
+    let copy_to = |name: &str| stdout_of(command("cp").arg("-r").arg(&target).arg(shell.dir.join(name)));
+    for state in ["open", "paid"] {
+        put_archived(&cluster.nodes[0], "order", state);
+        cluster.nodes[0].stop();
+        copy_to("copy");
+        cluster.start_all();
+    }
+    cluster.nodes[0].stop();
+    let nested = format!("copy/{}", target.file_name().unwrap().display());
+    shell.must_fail("restore copy --data-dir new", 1, &[&format!("{nested} has newer backups")]);
+    shell.must_fail("inspect copy", 1, &["has newer backups"]);
+    shell.must_fail("history --from copy", 3, &["has newer backups"]);
+    assert_eq!(shell.must_run(&format!("get order --from {nested}")).trim_end(), "paid");
+
+    // An older copy inside hides nothing.
+    copy_to("current");
+    fs::remove_dir_all(shell.dir.join(nested)).unwrap();
+    fs::rename(shell.dir.join("copy"), shell.dir.join("current/old")).unwrap();
+    assert_eq!(shell.must_run("get order --from current").trim_end(), "paid");
+}
+
+#[test]
+fn restore_names_the_backups_that_it_ignores() {
+    let cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster);
+    for line in ["backup m/", "put k v", "backup m/monday.backup", "backup m/tuesday"] {
+        shell.must_run(line);
+    }
+    shell.write("m/notes.txt", "not a backup");
+    let (code, _, log) = shell.run("restore m --data-dir new");
+    assert_eq!(code, Some(0), "{log}");
+    assert!(log.contains("ignoring m/monday.backup, m/tuesday, which"), "{log}");
 }
 
 #[test]

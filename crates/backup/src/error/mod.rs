@@ -80,6 +80,11 @@ pub enum Error {
          To use one backup without its later writes, pass that file instead"
     )]
     NoArchive(String),
+    #[error(
+        "{nested} has newer backups than {url} itself; pass that subdirectory instead, or move it away to use the \
+         older ones"
+    )]
+    NestedCopy { url: String, nested: String },
     #[error("{} is not encrypted, but --identity is set; if you trust the file, add --allow-plaintext", .0.display())]
     Plaintext(PathBuf),
     #[error(

@@ -5,6 +5,7 @@
 //! bootstrapped after all disks were lost, or an old VM snapshot that ran for a minute.
 
 use super::catalog::Catalog;
+use super::strays;
 use crate::{ClusterTimeline, Error, FileName, RestorePoint, Target};
 
 /// Returns the timelines that `wanted` includes, or all of them, sorted by their newest file's
@@ -37,9 +38,17 @@ pub async fn choose(target: &Target, wanted: Option<ClusterTimeline>) -> Result<
     }
 }
 
-/// Like [`choose`], but also fails for a copy that has left the archive behind.
-pub(crate) async fn choose_to_read(target: &Target, wanted: Option<ClusterTimeline>) -> Result<Catalog<'_>, Error> {
+/// Like [`choose`], but also fails for a copy that has left the archive behind, or that has a
+/// newer copy inside.
+pub(crate) async fn choose_to_read(
+    target: &Target,
+    wanted: Option<ClusterTimeline>,
+    notify: fn(String),
+) -> Result<Catalog<'_>, Error> {
     let mut catalog = choose(target, wanted).await?;
+    if let Some(newest) = newest_file(&catalog) {
+        strays::check(target, newest, notify).await?;
+    }
     // The recent hours of an idle cluster have no archive file either.
     while catalog.listing.lacks_archive() {
         if catalog.is_complete() {

@@ -64,6 +64,10 @@ impl BackupDirectory {
         self.last_seen.lock().mount_point = mount_point;
     }
 
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
     pub fn url(&self, name: &str) -> String {
         self.path.join(name).display().to_string()
     }

@@ -51,7 +51,7 @@ impl Fetch<'_> {
     ) -> impl Stream<Item = Result<Archived, Error>> {
         async_stream::try_stream! {
             let target = Target::open_for_command(location, self.notify).await?;
-            let mut catalog = timelines::choose_to_read(&target, self.timeline).await?;
+            let mut catalog = timelines::choose_to_read(&target, self.timeline, self.notify).await?;
             let after = self.list_since(&mut catalog, since.unwrap_or(Moment::Revision(1))).await?;
             // The newest revision that has not been returned yet.
             let mut next = newest_revision(&catalog.listing);
@@ -141,7 +141,7 @@ impl Fetch<'_> {
         mut visit: impl FnMut(&[u8], u64),
     ) -> Result<u64, Error> {
         let target = Target::open_for_command(location, self.notify).await?;
-        let mut catalog = timelines::choose_to_read(&target, self.timeline).await?;
+        let mut catalog = timelines::choose_to_read(&target, self.timeline, self.notify).await?;
         self.list_since(&mut catalog, Moment::Revision(after)).await?;
         loop {
             match self.visit_chain(&catalog, after, &mut visit).await {

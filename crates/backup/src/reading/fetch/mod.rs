@@ -104,7 +104,7 @@ impl Fetch<'_> {
             self.replay(target, &backup, &mut state, &|_| false, drop).await?;
             Ok(Fetched::State(Box::new(state)))
         };
-        self.read_chain(&mut timelines::choose_to_read(target, self.timeline).await?, load).await
+        self.read_chain(&mut timelines::choose_to_read(target, self.timeline, self.notify).await?, load).await
     }
 
     /// Downloads the archive files of a backup, and applies them to its state. Visits the changes
@@ -132,7 +132,8 @@ impl Fetch<'_> {
                     let archives = self.download(&target, &backup.archives).await?;
                     Ok(LocalChain { backup, archives })
                 };
-                self.read_chain(&mut timelines::choose_to_read(&target, self.timeline).await?, download).await
+                self.read_chain(&mut timelines::choose_to_read(&target, self.timeline, self.notify).await?, download)
+                    .await
             }
             RestoreSource::File(path) => self.single_file(LocalFile { url: path.to_owned(), copy: None }),
             RestoreSource::Object(bucket, key) => {

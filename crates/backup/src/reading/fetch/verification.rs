@@ -43,7 +43,7 @@ impl Fetch<'_> {
         let RestoreSource::Target(target) = &RestoreSource::resolve(location, self.notify).await? else {
             return Ok(None);
         };
-        let mut catalog = timelines::choose_to_read(target, self.timeline).await?;
+        let mut catalog = timelines::choose_to_read(target, self.timeline, self.notify).await?;
         let mut verification = BackupVerification::default();
 
         let progress = progress("verifying", 0);
