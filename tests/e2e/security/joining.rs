@@ -44,7 +44,7 @@ fn unlisted_machine_waits_until_root_adds_it() {
     let flags = ["--join", &cluster.nodes[0].url(), "--advertise-peer", &url];
     let mut machine = Node::at(0, "", &cluster.root.path().join("machine"), &flags);
     machine.start();
-    machine.wait_logged(&format!("to admit it, run `raftkv member add {url}` as root"), 1);
+    machine.wait_logged(&format!("to admit it, run `raftkv member add {url} --user root` on a member's machine"), 1);
     assert!(!as_root(&cluster.nodes[0], &["member", "list"]).contains(&url));
     assert!(!machine.dir.join("wal").exists());
 

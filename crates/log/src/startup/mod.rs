@@ -540,7 +540,10 @@ impl<'a, E: Environment> Opener<'a, E> {
             }
             Ok(Err(ChangeFailure::Conflict(conflict @ Conflict::NotAdded))) => {
                 let url = quote(request.urls[0].to_url(self.environment.uses_tls()));
-                let why = format!("{conflict}; to admit it, run `raftkv member add {url}` as root");
+                let why = format!(
+                    "{conflict}; to admit it, run `raftkv member add {url} --user root` on a member's machine, or \
+                     elsewhere with a member's client URL in --endpoints"
+                );
                 return Blocked::Wait(WaitsFor::Operator, why);
             }
             // Clients see the message, and must not take this outcome for that of their own write.
