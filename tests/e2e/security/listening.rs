@@ -1,6 +1,7 @@
 //! Tests where a member listens without `--listen`, on machines with a private and a public interface.
 
 use std::fs;
+use std::io::ErrorKind;
 use std::net::{Ipv4Addr, TcpStream};
 
 use crate::harness::{Cluster, Node, binary, block_on, must_run, wait_for, write_private};
@@ -125,6 +126,69 @@ fn debian_machine_with_docker_can_grow() {
     }
     cluster.wait_voter(2);
     must_be_private(&cluster);
+}
+
+/// A provider's hosts file has the public address, and the other machines know the private one.
+#[test]
+fn machine_at_a_provider_can_grow() {
+    let Some(mut cluster) = machines_with_public_addresses(&[]) else { return };
+    cluster.nodes.truncate(2);
+    publish_names(&cluster, "");
+    resolve_own_name_to(&mut cluster.nodes[0], &["203.0.113.1"]);
+    cluster.nodes[0].add_flag("--advertise-peer=http://kv-0:9021");
+    cluster.nodes[1].add_flag("--join=http://kv-0:9021");
+    for node in &mut cluster.nodes {
+        node.start();
+        node.wait_ready();
+    }
+    cluster.wait_voter(2);
+    let first = &cluster.nodes[0];
+    wait_for("closed public ports", || (open_ports(first, public_address(first)) == [false; 2]).then_some(()));
+    must_be_private(&cluster);
+}
+
+#[test]
+fn machine_on_two_private_networks_grows_by_its_ip_address() {
+    let Some(mut cluster) = machines_with_public_addresses(&[]) else { return };
+    publish_names(&cluster, "");
+    cluster.nodes[2].add_flag("--join=http://kv-0:9021");
+    for (number, own) in ["203.0.113.1", "127.0.1.1"].into_iter().enumerate() {
+        let node = &mut cluster.nodes[number];
+        shell_on(node, "ip address add 10.8.0.7/24 dev eth0");
+        resolve_own_name_to(node, &[own]);
+        node.set_flags(&[&format!("--advertise-peer=http://kv-{number}:9021")]);
+        node.start();
+        node.wait_logged("advertise this machine's IP address with --advertise-peer http://ADDRESS:9021", 1);
+        node.kill();
+        node.set_flags(&[&format!("--advertise-peer=http://{}:9021", node.host)]);
+        node.start();
+        node.wait_ready();
+    }
+    cluster.nodes[0].must_put("k", "v");
+    cluster.nodes[2].start();
+    cluster.nodes[2].wait_ready();
+    cluster.nodes[2].must_get("k");
+    must_be_private(&cluster);
+}
+
+#[test]
+fn global_ipv6_address_stays_closed_beside_a_private_network() {
+    let Some(mut cluster) = machines_with_public_addresses(&[NAMES]) else { return };
+    shell("ip address add 2001:db8::fe/64 dev lan nodad");
+    let mut hosts = String::new();
+    for (number, node) in cluster.nodes.iter().enumerate() {
+        shell_on(node, &format!("ip address add 2001:db8::{}/64 dev eth0 nodad", node.id));
+        hosts += &format!("2001:db8::{} kv-{number}\n{} kv-{number}\n", node.id, node.host);
+    }
+    fs::write("/run/hosts", hosts).unwrap();
+    start_with_data(&mut cluster);
+    must_be_private(&cluster);
+    for node in &cluster.nodes {
+        for port in [node.port, PEER_PORT] {
+            let error = TcpStream::connect(format!("[2001:db8::{}]:{port}", node.id)).unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::ConnectionRefused);
+        }
+    }
 }
 
 /// A single Debian machine grows, gets a standby on the internet, and restarts.

@@ -74,7 +74,7 @@ impl Facts<'_> {
     fn most_used(&self, is_of_family: fn(&IpAddr) -> bool) -> Vec<IpAddr> {
         let mut ranked = Vec::new();
         for candidate in BTreeSet::from_iter(self.routes().filter_map(|route| self.candidate(route))) {
-            let is_reached = |routes: &&Vec<Route>| routes.iter().any(|route| self.candidate(route) == Some(candidate));
+            let is_reached = |routes: &&Vec<Route>| self.candidates_to(routes).contains(&candidate);
             let votes = self.voters.iter().filter(is_reached).count();
             let Candidate { source, is_private } = candidate;
             if is_of_family(&source) && (is_private || self.is_cluster_public(source, votes)) {
@@ -83,6 +83,14 @@ impl Facts<'_> {
         }
         let best = ranked.iter().map(|(rank, _)| *rank).max();
         ranked.into_iter().filter(|(rank, _)| Some(*rank) == best).map(|(_, source)| source).collect()
+    }
+
+    /// Returns the candidates that reach one voter. If one of them is private, the voter needs no
+    /// public one, not even in the other IP family.
+    fn candidates_to(&self, routes: &[Route]) -> Vec<Candidate> {
+        let all = routes.iter().filter_map(|route| self.candidate(route));
+        let (private, public): (Vec<_>, Vec<_>) = all.partition(|candidate| candidate.is_private);
+        if private.is_empty() { public } else { private }
     }
 
     /// Returns `None` for a route that exists only because the right one is missing.
@@ -179,6 +187,12 @@ pub fn neighbors(chosen: &BTreeSet<IpAddr>, interfaces: &[Interface]) -> Vec<IpA
     let is_on_network =
         |ip: &IpAddr| !ip.is_loopback() && chosen.iter().any(|own| shares_subnet(interfaces, *own, *ip));
     interfaces.iter().map(|interface| interface.address).filter(is_on_network).collect()
+}
+
+/// Returns whether other machines could come by a private network, but none is `chosen`.
+pub fn omits_private_networks(chosen: &BTreeSet<IpAddr>, interfaces: &[Interface]) -> bool {
+    let is_private_network = |interface: &Interface| is_private(interface.address) && !is_guest_bridge(&interface.name);
+    !chosen.iter().copied().any(is_private) && interfaces.iter().any(is_private_network)
 }
 
 /// Returns whether `other` is in the subnet of the machine's address `own`.

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use super::listen::{is_own, look_up};
-use super::listen_rule::{Facts, Route, neighbors};
+use super::listen_rule::{Facts, Route, neighbors, omits_private_networks};
 use super::monitor::describe;
 use crate::options::Startup;
 
@@ -114,13 +114,31 @@ impl OwnNetwork {
     async fn choose(&mut self, others: &OtherMembers) -> Result<(), String> {
         let mut chosen = BTreeSet::new();
         let mut failure = None;
+        let is_alone = self.voter_urls(others).is_empty();
         for url in self.own_urls.iter().filter(|url| !url.is_loopback()) {
+            // Without another voter, no route tells the network. The operator can, in the peer URL.
+            let advice = (is_alone && url.has_name()).then(|| {
+                format!("advertise this machine's IP address with --advertise-peer http://ADDRESS:{}", url.port())
+            });
             match self.addresses_of(url, others).await {
-                Ok(addresses) => chosen.extend(addresses),
+                Ok(addresses) => {
+                    if let Some(advice) = advice
+                        && interfaces().is_ok_and(|interfaces| omits_private_networks(&addresses, &interfaces))
+                    {
+                        failure = Some(format!(
+                            "{} resolves to no private address, and this machine has several private networks. To \
+                             let members join on one of them, {advice}",
+                            url.host()
+                        ));
+                    }
+                    chosen.extend(addresses);
+                }
                 Err(why) => {
                     let flags = self.flags;
+                    let advice = advice.map(|advice| format!("{advice}, ")).unwrap_or_default();
                     failure = Some(format!(
-                        "cannot tell at which address to listen without TLS, because {why}. Correct that, or set {flags}"
+                        "cannot tell at which address to listen without TLS, because {why}. Correct that, {advice}or \
+                         set {flags}"
                     ));
                 }
             }

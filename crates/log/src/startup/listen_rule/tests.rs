@@ -76,8 +76,18 @@ fn member_listens_toward_the_other_voters() {
 fn each_ip_family_has_its_own_route() {
     let (own, voters) = ("10.1.0.7 2001:db8::7", &["10.2.0.2 2001:db8:2::2", "10.3.0.3 2001:db8:3::3"]);
     check(&[
-        ("dual-stack names", DUAL_STACK, own, voters, own),
-        ("Debian", DUAL_STACK, DEBIAN, voters, "10.1.0.7 2001:db8::7"),
+        ("dual-stack names", DUAL_STACK, own, voters, "10.1.0.7"),
+        ("Debian", DUAL_STACK, DEBIAN, voters, "10.1.0.7"),
+        ("both are private", "10.1.0.7/24 fd00::7/64", DEBIAN, &["10.1.0.2 fd00::2"], "10.1.0.7 fd00::7"),
+        ("only IPv6 is private", "203.0.113.7/24 fd00::7/64", DEBIAN, &["203.0.113.2 fd00::2"], "fd00::7"),
+        (
+            "both are public",
+            "203.0.113.7/24 2001:db8::7/64",
+            DEBIAN,
+            &["203.0.113.2 2001:db8::2"],
+            "203.0.113.7 2001:db8::7",
+        ),
+        ("the others have only IPv6", DUAL_STACK, own, &["2001:db8::2", "2001:db8::3"], own),
         ("only the own name has IPv6", DUAL_STACK, own, &["10.1.0.2"], "10.1.0.7"),
         ("only the others have IPv6", DUAL_STACK, "10.1.0.7", voters, "10.1.0.7"),
         ("one wrong AAAA record", DUAL_STACK, own, &["10.1.0.2", "10.1.0.3 2001:db8:9::3"], "10.1.0.7"),
