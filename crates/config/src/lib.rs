@@ -7,7 +7,8 @@
 mod backups;
 mod command_line;
 mod data_dir;
-mod etcd;
+pub mod etcd;
+mod etcd_api;
 mod file;
 pub mod image;
 pub mod kind;
@@ -30,8 +31,8 @@ use raftkv_log::{Durability, MemberId, Options, SnapshotPolicy, Startup, Tls, UR
 
 pub use self::backups::BackupFlags;
 pub use self::data_dir::{DEFAULT_DIR, without_leading_dash};
-pub use self::etcd::{DropIn, EtcdFlags};
-pub use self::file::{empty_file_error, excerpt, read_text as read_configuration_file};
+pub use self::etcd_api::{DropIn, EtcdFlags};
+pub use self::file::excerpt;
 use self::kind::Declare;
 pub use self::logging::{DeferredLogLine, LogFormat};
 pub use self::shares::Shares;

@@ -21,8 +21,11 @@ pub use crate::variables::Variables;
 use crate::variables::{is_service_link, reject_typos};
 use crate::{file, image, values};
 
+/// The command that starts a server.
+pub const SERVE_COMMAND: &str = "serve";
+
 /// The commands that take the server's flags.
-const SERVER_COMMANDS: [&str; 2] = ["serve", "config"];
+const SERVER_COMMANDS: [&str; 2] = [SERVE_COMMAND, "config"];
 
 /// The name and the ID of the flag that only the command line can set.
 const TEMPORARY: &str = "temporary";

@@ -5,12 +5,9 @@ use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Args, Command, value_parser};
-use raftkv_config::sources::lenient;
+use raftkv_config::sources::{SERVE_COMMAND, lenient};
 
 use crate::client::ConnectionArgs;
-
-/// The command that runs if the arguments name none.
-pub const DEFAULT_COMMAND: &str = "serve";
 
 const TOP_LEVEL_FLAGS: [&str; 4] = ["-h", "--help", "-V", "--version"];
 
@@ -30,7 +27,7 @@ pub fn normalize(typed: impl Iterator<Item = OsString>) -> Vec<OsString> {
     match command_index(&args) {
         Some(index) => args[..=index].rotate_right(1),
         None if is_top_level_flag => {}
-        None => args.insert(0, DEFAULT_COMMAND.into()),
+        None => args.insert(0, SERVE_COMMAND.into()),
     }
     args.insert(0, "raftkv".into());
     args

@@ -8,7 +8,6 @@ mod confirm;
 mod demo;
 mod endpoints;
 mod error;
-mod etcd;
 mod files;
 mod habits;
 mod help;
@@ -23,15 +22,15 @@ mod source;
 
 use std::env;
 use std::ffi::OsString;
-use std::io::{self, Write};
 use std::process::ExitCode;
 
 use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use raftkv_config::etcd::{EtcdOutcome, translate, warn_about_variables};
 use raftkv_config::sources::{Settings, Variables};
 use raftkv_config::{Config, DeferredLogLine, sources};
 
-use self::commands::{CliCommand, Serve};
+use self::commands::{CliCommand, Serve, etcd};
 use self::error::CommandError;
 
 /// A replicated key-value server, and its command-line client
@@ -64,12 +63,13 @@ pub fn run(args: impl Iterator<Item = OsString>) -> Next {
     let outcome = match parse(args) {
         Ok(Invocation::Serve(serve)) => {
             let warnings = serve.warnings.into_iter().map(DeferredLogLine::Warning);
-            let notices = warnings.chain(etcd::warn_about_variables(&variables)).collect();
+            let notices = warnings.chain(warn_about_variables(&variables)).collect();
             return Next::Serve(Box::new(serve.config), notices);
         }
-        Ok(Invocation::Etcd(command)) => match command.translate(&variables) {
-            Ok(etcd::EtcdOutcome::Serve(config, notices)) => return Next::Serve(config, notices),
-            Ok(etcd::EtcdOutcome::Print(text)) => error::printed(io::stdout().write_all(text.as_bytes())),
+        Ok(Invocation::Etcd(command)) => match translate(&command.flags, &variables) {
+            Ok(EtcdOutcome::Serve(config, notices)) => return Next::Serve(config, notices),
+            Ok(EtcdOutcome::Help) => etcd::print_help(),
+            Ok(EtcdOutcome::Version) => etcd::print_version(&variables),
             Err(problem) => Err(CommandError::Usage(problem)),
         },
         Ok(Invocation::Command(command)) => command.run(Cli::command),

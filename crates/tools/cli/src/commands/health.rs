@@ -5,12 +5,14 @@ use std::time::Duration;
 use clap::Args;
 use futures_util::future::join_all;
 use raftkv_client::Client;
+use raftkv_config::etcd::container::{EtcdProcess, HealthPort};
+use raftkv_tls::ClientSettings;
 use serde_json::json;
 
 use super::{ClientCommand, CommandError, Printer, Result};
 use crate::client::DEFAULT_ENDPOINT;
 use crate::error::probe_failure;
-use crate::etcd::container::EtcdProcess;
+use crate::security::read_secrets;
 
 /// The timeout without `--timeout`. It is short, because a running member responds within 1 s, even
 /// if it is not ready.
@@ -46,7 +48,7 @@ impl ClientCommand for Health {
             && matches!(client.endpoints(), [only] if only.ends_with(DEFAULT_ENDPOINT))
             && let Some(member) = EtcdProcess::in_this_container()
         {
-            client = member.client()?;
+            client = client_for(&member)?;
         }
         if !self.has_set_timeout {
             client = client.timeout(TIMEOUT_DEFAULT);
@@ -64,4 +66,16 @@ impl ClientCommand for Health {
         }
         if problems.is_empty() { Ok(()) } else { Err(CommandError::Unhealthy(problems)) }
     }
+}
+
+/// Returns a client for the `/readyz` of a member that runs as etcd.
+fn client_for(member: &EtcdProcess) -> Result<Client> {
+    let secrets = read_secrets(member.secret_file().as_deref())?;
+    let client = match member.health_port(secrets.is_some()).map_err(CommandError::Usage)? {
+        HealthPort::Plain { address } => Client::new(&address)?,
+        HealthPort::Tls { address, identity } => {
+            Client::for_health_check(&address, &ClientSettings { secrets, identity, ca: None })?
+        }
+    };
+    Ok(client)
 }

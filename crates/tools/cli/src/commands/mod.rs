@@ -10,6 +10,7 @@ mod completions;
 mod config;
 mod del;
 mod delete_backups;
+pub mod etcd;
 mod export;
 mod export_etcd;
 mod files_output;

@@ -5,11 +5,11 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use raftkv_config::{Config, DeferredLogLine, DropIn};
 use raftkv_store::state::TOKEN_TTL_MILLIS;
 use raftkv_store::{AutoCompaction, Hasher, LoginPolicy, TokenTtl};
 
 use super::input::{SettingValue, Values};
+use crate::{Config, DeferredLogLine, DropIn};
 
 // The defaults and limits of etcd.
 const TOKEN_TTL: Duration = Duration::from_secs(300);

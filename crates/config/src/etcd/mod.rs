@@ -1,4 +1,4 @@
-//! `raftkv etcd`: starts a server with the settings of etcd. No other module knows those settings.
+//! Translates the settings of etcd, for `raftkv etcd`. No other module knows those settings.
 //!
 //! ```text
 //! flags, ETCD_* and --config-file ──input.rs──▶ Values ──translate.rs──▶ flags of `raftkv serve`
@@ -19,72 +19,48 @@ mod urls;
 use std::ffi::OsString;
 use std::path::Path;
 
-use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Args, Command, FromArgMatches};
 use raftkv_base::message::quote;
-use raftkv_config::sources::Variables;
-use raftkv_config::{Config, DeferredLogLine, sources};
 
 use self::input::{EtcdInvocation, Values};
 use self::table::{EtcdSetting, FlagAction, SETTINGS};
-use crate::arguments::DEFAULT_COMMAND;
+use crate::sources::{SERVE_COMMAND, Variables};
+use crate::{Config, DeferredLogLine, sources};
 
 /// The name of the command. Starting the binary under this name also runs the command.
-const NAME: &str = "etcd";
+pub const NAME: &str = "etcd";
 
-/// The release of etcd that this command stands in for. `scripts/compatibility` runs the tests of
+/// The release of etcd that raftkv stands in for. `scripts/compatibility` runs the tests of
 /// that release.
 const VERSION: &str = "3.7.4";
-
-/// Start a server with etcd's flags, ETCD_* variables or configuration file
-///
-/// Running the binary under the name etcd does the same. RAFTKV_* variables configure features that
-/// etcd lacks, such as backups. This command does not convert etcd's data: see `raftkv restore
-/// --help`.
-#[derive(Debug, Args)]
-#[command(after_help = describe_settings(), disable_help_flag = true)]
-pub struct Etcd {
-    /// The flags of etcd 3.4 to 3.7
-    #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-    flags: Vec<String>,
-}
 
 /// What etcd's command line leads to.
 pub enum EtcdOutcome {
     Serve(Box<Config>, Vec<DeferredLogLine>),
-    /// The help or the version.
-    Print(String),
+    Help,
+    Version,
 }
 
-impl Etcd {
-    /// Translates the settings. The error says which ones to change.
-    pub fn translate(&self, variables: &Variables) -> Result<EtcdOutcome, String> {
-        let mut notices = Vec::new();
-        let mut values = match input::read(&self.flags, variables, &mut notices)? {
-            EtcdInvocation::Serve(values) => values,
-            EtcdInvocation::Help => {
-                let help = Etcd::augment_args(Command::new("raftkv etcd")).term_width(0).render_long_help();
-                return Ok(EtcdOutcome::Print(help.to_string()));
-            }
-            EtcdInvocation::Version => {
-                // Installers parse the first line.
-                let (etcd, own) = (version(variables), env!("CARGO_PKG_VERSION"));
-                return Ok(EtcdOutcome::Print(format!("etcd Version: {etcd}\nraftkv Version: {own}\n")));
-            }
-        };
-        translate::remove_unused_tls(&mut values, &mut notices)?;
-        classify(&values, &mut notices)?;
-        let flags = translate::flags(&values, variables, &mut notices)?;
-        let mut config = parse_native(&flags, variables, &mut notices)?;
-        config.etcd.drop_in = Some(drop_in::settings(&values, &config, &mut notices)?);
-        config.etcd.auto_compaction = drop_in::auto_compaction(&values, &mut notices)?;
-        config.etcd.etcd_version = version(variables).to_owned();
-        translate::check_tls(&values, &config)?;
-        translate::limit_quota(&values, &mut config, &mut notices)?;
-        let quoted = Vec::from_iter(flags.iter().map(|flag| quote_value(flag))).join(" ");
-        notices.push(DeferredLogLine::Info(format!("translated etcd's settings to: raftkv {quoted}")));
-        Ok(EtcdOutcome::Serve(Box::new(config), notices))
-    }
+/// Translates etcd's flags and variables. The error says which settings to change.
+pub fn translate(flags: &[String], variables: &Variables) -> Result<EtcdOutcome, String> {
+    let mut notices = Vec::new();
+    let mut values = match input::read(flags, variables, &mut notices)? {
+        EtcdInvocation::Serve(values) => values,
+        EtcdInvocation::Help => return Ok(EtcdOutcome::Help),
+        EtcdInvocation::Version => return Ok(EtcdOutcome::Version),
+    };
+    translate::remove_unused_tls(&mut values, &mut notices)?;
+    classify(&values, &mut notices)?;
+    let flags = translate::flags(&values, variables, &mut notices)?;
+    let mut config = parse_native(&flags, variables, &mut notices)?;
+    config.etcd.drop_in = Some(drop_in::settings(&values, &config, &mut notices)?);
+    config.etcd.auto_compaction = drop_in::auto_compaction(&values, &mut notices)?;
+    config.etcd.etcd_version = version(variables).to_owned();
+    translate::check_tls(&values, &config)?;
+    translate::limit_quota(&values, &mut config, &mut notices)?;
+    let quoted = Vec::from_iter(flags.iter().map(|flag| quote_value(flag))).join(" ");
+    notices.push(DeferredLogLine::Info(format!("translated etcd's settings to: raftkv {quoted}")));
+    Ok(EtcdOutcome::Serve(Box::new(config), notices))
 }
 
 /// Quotes the value of `--name=value` for a shell.
@@ -116,11 +92,11 @@ fn classify(values: &Values, notices: &mut Vec<DeferredLogLine>) -> Result<(), S
 
 /// Parses the translated flags, together with the `RAFTKV_*` variables.
 fn parse_native(flags: &[String], variables: &Variables, notices: &mut Vec<DeferredLogLine>) -> Result<Config, String> {
-    let definition = Command::new("raftkv").subcommand(Config::augment_args(Command::new(DEFAULT_COMMAND)));
-    let words = ["raftkv", DEFAULT_COMMAND].into_iter().chain(flags.iter().map(String::as_str));
+    let definition = Command::new("raftkv").subcommand(Config::augment_args(Command::new(SERVE_COMMAND)));
+    let words = ["raftkv", SERVE_COMMAND].into_iter().chain(flags.iter().map(String::as_str));
     let parsed = sources::parse(definition, words.map(OsString::from).collect(), variables);
     let parsed = parsed.and_then(|(matches, settings)| {
-        let matches = matches.subcommand_matches(DEFAULT_COMMAND).expect("it is the only command");
+        let matches = matches.subcommand_matches(SERVE_COMMAND).expect("it is the only command");
         Ok((Config::from_arg_matches(matches)?, settings))
     });
     let (mut config, settings) = parsed.map_err(|error| {
@@ -134,14 +110,14 @@ fn parse_native(flags: &[String], variables: &Variables, notices: &mut Vec<Defer
 }
 
 /// Returns the etcd version to report.
-fn version(variables: &Variables) -> &str {
+pub fn version(variables: &Variables) -> &str {
     let chosen = variables.get(&OsString::from(sources::variable_for("etcd-version")));
     chosen.and_then(|text| text.to_str()).filter(|text| !text.is_empty()).unwrap_or(VERSION)
 }
 
 /// Lists all settings for `--help`. Each setting starts a line, because Kubernetes' envtest passes
 /// only the flags that it finds at the start of a line in the help.
-fn describe_settings() -> String {
+pub fn describe_settings() -> String {
     let mut translated = String::new();
     let mut ignored = String::new();
     let mut rejected = String::new();
@@ -159,36 +135,19 @@ fn describe_settings() -> String {
     )
 }
 
-/// Returns the arguments for clap if `typed` selects this command. Go's syntax for flags differs
-/// from clap's, so a `--` makes clap pass the flags through unparsed.
-pub fn normalize(typed: &[OsString]) -> Option<Vec<OsString>> {
-    Some(["raftkv", NAME, "--"].map(OsString::from).into_iter().chain(flags_in(typed)?.iter().cloned()).collect())
-}
-
-/// Returns etcd's flags if a command line selects this command.
+/// Returns etcd's flags if a command line selects `raftkv etcd`.
 ///
 /// The command may be a path, because a container passes `/usr/local/bin/etcd` to its entry point.
-fn flags_in(typed: &[OsString]) -> Option<&[OsString]> {
+pub fn flags_in(typed: &[OsString]) -> Option<&[OsString]> {
     let is_flag = |word: &OsString| word.as_encoded_bytes().starts_with(b"-");
     let is_etcd = |word| !is_flag(word) && Path::new(word).file_name().is_some_and(|name| name == NAME);
     let position = typed.iter().take(2).position(is_etcd)?;
     Some(&typed[position + 1..])
 }
 
-/// Points to this command if `raftkv serve` has failed on one of etcd's flags. `args` are
-/// normalized, so `args[1]` is the command.
-pub fn suggest_command(mut error: clap::Error, args: &[OsString]) -> clap::Error {
-    if args[1] == DEFAULT_COMMAND
-        && error.kind() == ErrorKind::UnknownArgument
-        && let Some(ContextValue::String(flag)) = error.get(ContextKind::InvalidArg)
-        && flag.starts_with('-')
-        && EtcdSetting::find(flag.trim_start_matches('-').split('=').next().unwrap_or_default()).is_some()
-    {
-        let tip = "this is an etcd flag; to start with etcd's flags, use 'raftkv etcd'";
-        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
-        error.remove(ContextKind::Usage);
-    }
-    error
+/// Returns whether etcd has a setting with this name.
+pub fn is_setting(name: &str) -> bool {
+    EtcdSetting::find(name).is_some()
 }
 
 /// Returns a warning for `raftkv serve` if the environment has settings for an etcd server.

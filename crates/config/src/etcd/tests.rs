@@ -1,10 +1,10 @@
 use std::fs;
 use std::time::Duration;
 
-use raftkv_config::Join;
 use raftkv_store::{AutoCompaction, Hasher, LoginPolicy, TokenTtl};
 
 use super::*;
+use crate::Join;
 
 const HTTPS: &str = "--listen-client-urls=https://10.0.0.1:2379 --cert-file=c --key-file=k";
 
@@ -14,8 +14,8 @@ fn start(line: &str) -> Result<(Config, String), String> {
     let (variables, flags): (Vec<_>, Vec<_>) = line.split_whitespace().partition(is_variable);
     let variables = variables.iter().map(|word| word.split_once('=').unwrap());
     let variables = variables.map(|(name, value)| (name.into(), value.into())).collect();
-    let command = Etcd { flags: flags.into_iter().map(str::to_owned).collect() };
-    let EtcdOutcome::Serve(config, notices) = command.translate(&variables)? else { panic!("{line} starts no server") };
+    let flags = Vec::from_iter(flags.into_iter().map(str::to_owned));
+    let EtcdOutcome::Serve(config, notices) = translate(&flags, &variables)? else { panic!("{line} starts no server") };
     config.check()?;
     Ok((*config, format!("{notices:?}")))
 }
@@ -224,7 +224,7 @@ fn file_never_drops_a_security_setting() {
 
 #[test]
 fn page_names_each_translated_setting() {
-    let page = include_str!("../../../../../docs/etcd-flags.md");
+    let page = include_str!("../../../../docs/etcd-flags.md");
     for setting in SETTINGS.iter().filter(|setting| matches!(setting.action, FlagAction::Translate(_))) {
         assert!(page.contains(&format!("`--{}`", setting.name)), "{}", setting.name);
     }
@@ -232,7 +232,7 @@ fn page_names_each_translated_setting() {
 
 #[test]
 fn program_or_command_named_etcd_selects_it() {
-    let selects = |line: &str| normalize(&Vec::from_iter(line.split(' ').map(Into::into))).is_some();
+    let selects = |line: &str| flags_in(&Vec::from_iter(line.split(' ').map(Into::into))).is_some();
     for line in ["etcd", "/bin/etcd --name a", "raftkv etcd", "/raftkv /usr/local/bin/etcd --name a"] {
         assert!(selects(line), "{line}");
     }

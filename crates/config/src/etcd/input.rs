@@ -4,14 +4,15 @@ use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fmt::Display;
 
-use raftkv_config::kind::reject_empty;
-use raftkv_config::sources::Variables;
-use raftkv_config::values::boolean;
-use raftkv_config::{DeferredLogLine, empty_file_error, excerpt, image, read_configuration_file};
 use serde::Deserialize;
 use yaml_serde::Value as Yaml;
 
 use super::table::{EtcdSetting, SETTINGS};
+use crate::file::{self, empty_file_error, excerpt};
+use crate::kind::reject_empty;
+use crate::sources::Variables;
+use crate::values::boolean;
+use crate::{DeferredLogLine, image};
 
 /// The settings that select the data directory or the cluster. etcd takes an empty value for the
 /// default, with which the member would start an empty store after a failed substitution.
@@ -255,7 +256,7 @@ fn read_file(path: &str, notices: &mut Vec<DeferredLogLine>) -> Result<Values, S
 /// Reads the first document of a file. Like etcd, it converts YAML to JSON, where the last of two
 /// equal keys counts.
 fn read_yaml(path: &str, notices: &mut Vec<DeferredLogLine>) -> Result<Yaml, String> {
-    let text = read_configuration_file(path.as_ref())?;
+    let text = file::read_text(path.as_ref())?;
     if text.matches(['[', '{']).count() > BRACKETS_MAX {
         return Err(format!("{path} has more than {BRACKETS_MAX} opening brackets; check that it is the right file"));
     }

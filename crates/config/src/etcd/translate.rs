@@ -7,14 +7,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytesize::ByteSize;
-use raftkv_config::sources::Variables;
-use raftkv_config::{Config, DeferredLogLine, Shares, ranges};
 use raftkv_data_dir::{etcd_directory, member_directory};
 use raftkv_tls::Tls12Suite;
 
 use super::input::Values;
 use super::members::{InitialCluster, PEER_PORT, urls_in_etcd};
 use super::urls::{Url, join};
+use crate::sources::Variables;
+use crate::{Config, DeferredLogLine, Shares, ranges};
 
 // The defaults of etcd.
 const CLIENT_PORT: u16 = 2379;
@@ -99,7 +99,7 @@ impl Translation<'_> {
     /// Returns the data directory of the member `name`.
     fn data_dir(&self, name: &str, variables: &Variables) -> PathBuf {
         let default_dir = PathBuf::from(format!("{name}.etcd"));
-        let own_dir = raftkv_config::image::data_dir(variables);
+        let own_dir = crate::image::data_dir(variables);
         match (self.values.text("data-dir"), own_dir) {
             (Some(path), _) => PathBuf::from(path),
             // If etcd's default directory exists, it may hold data, and overrides the variable.

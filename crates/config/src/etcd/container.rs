@@ -9,22 +9,25 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
-use raftkv_client::Client;
-use raftkv_config::sources::variable_for;
-use raftkv_tls::{ClientSettings, KeyFiles};
+use raftkv_tls::KeyFiles;
 
 use super::flags_in;
 use super::input::{self, EtcdInvocation, Values};
 use super::translate::client_urls;
 use super::urls::Url;
-use crate::error::{CommandError, Result};
-use crate::security::read_secrets;
+use crate::sources::variable_for;
 
 /// The settings of a running `raftkv etcd`.
 pub struct EtcdProcess {
     values: Values,
     /// The member's working directory, for its relative paths.
     directory: PathBuf,
+}
+
+/// Where a health check reaches the member.
+pub enum HealthPort {
+    Plain { address: String },
+    Tls { address: String, identity: Option<KeyFiles> },
 }
 
 impl EtcdProcess {
@@ -51,25 +54,29 @@ impl EtcdProcess {
         }
     }
 
-    /// Returns a client for the member's `/readyz`.
+    /// Returns the file of the member's cluster secret, if it has one.
+    pub fn secret_file(&self) -> Option<PathBuf> {
+        let path = env::var_os(variable_for("secret-file")).filter(|path| !path.is_empty())?;
+        Some(self.directory.join(path))
+    }
+
+    /// Returns the port for the member's `/readyz`.
     ///
     /// A port without TLS comes first, because a client port may not accept the member's own
     /// certificate from a client. With kubeadm's flags, that port is the metrics port.
-    pub fn client(&self) -> Result<Client> {
-        let secret_file = env::var_os(variable_for("secret-file")).filter(|path| !path.is_empty());
-        let secrets = read_secrets(secret_file.map(|path| self.directory.join(path)).as_deref())?;
-        let clients = client_urls(&self.values).map_err(CommandError::Usage)?;
-        let metrics = Url::list(&self.values, "listen-metrics-urls").map_err(CommandError::Usage)?;
+    pub fn health_port(&self, has_secret: bool) -> Result<HealthPort, String> {
+        let clients = client_urls(&self.values)?;
+        let metrics = Url::list(&self.values, "listen-metrics-urls")?;
         let address = |url: &Url| url.clone().dialed().listen_address();
 
         // A secret turns TLS on for the member's http:// client URLs, too.
-        let plain_client = clients.iter().find(|url| !url.is_https && secrets.is_none());
+        let plain_client = clients.iter().find(|url| !url.is_https && !has_secret);
         if let Some(url) = plain_client.or(metrics.first()) {
-            return Ok(Client::new(&address(url))?);
+            return Ok(HealthPort::Plain { address: address(url) });
         }
         let url = clients.iter().find(|url| url.is_https).unwrap_or(&clients[0]);
         let identity = self.client_certificate().filter(|_| url.is_https);
-        Ok(Client::for_health_check(&address(url), &ClientSettings { secrets, identity, ca: None })?)
+        Ok(HealthPort::Tls { address: address(url), identity })
     }
 
     /// Returns the member's own certificate, if the member requires one from its clients.
