@@ -120,7 +120,7 @@ fn wrong_commands_get_the_errors_of_the_lab() {
     let mut demo = Demo::start();
     demo.after("Try: ");
     assert_eq!(demo.ask("campaign 1; kill 1"), "error: `campaign` works only in the lab; see docs/lab.md");
-    let cases = include_str!("../../../crates/tools/demo-language/wrong-commands.txt");
+    let cases = include_str!("../../../crates/tools/demo/wrong-commands.txt");
     for case in cases.lines().filter(|line| !line.starts_with('#')) {
         let (line, error) = case.split_once(" => ").unwrap();
         // If the line is accepted, the last command fails instead, so the test does not hang.

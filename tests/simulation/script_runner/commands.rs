@@ -1,6 +1,6 @@
 //! Executes script commands in a simulated cluster.
 //!
-//! `crates/tools/demo-language` lists all commands, and parses those that `raftkv demo` has, too.
+//! `raftkv_demo::language` lists all commands, and parses those that `raftkv demo` has, too.
 //! This file parses the others.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,7 +9,7 @@ use bytes::Bytes;
 use fastrand::Rng;
 use raftkv_channels::{ChangeFailure, ClusterChange};
 use raftkv_cluster::MemberId;
-use raftkv_demo_language::{
+use raftkv_demo::language::{
     Action, COMMANDS, DemoCommand, DemoRequest, LAB_COMMANDS, Members, NetworkChange, Partitions, ProcessState,
     RequestTarget, is_command, is_lab_command, split_command, split_line, usage,
 };

@@ -26,7 +26,7 @@ use std::fs;
 use std::path::Path;
 use std::sync::LazyLock;
 
-use raftkv_demo_language::{is_command, split_command};
+use raftkv_demo::language::{is_command, split_command};
 use tracing::Dispatch;
 use tracing::subscriber::NoSubscriber;
 use tracing_subscriber::layer::SubscriberExt as _;

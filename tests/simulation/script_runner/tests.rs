@@ -21,7 +21,7 @@ fn demo_commands_work_in_the_lab() {
 
 #[test]
 fn wrong_commands_get_the_errors_of_the_demo() {
-    let cases = include_str!("../../../crates/tools/demo-language/wrong-commands.txt");
+    let cases = include_str!("../../../crates/tools/demo/wrong-commands.txt");
     let mut script = "> lab 3\n".to_owned();
     for case in cases.lines().filter(|line| !line.starts_with('#')) {
         let (line, error) = case.split_once(" => ").unwrap();

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use protobuf::ProtobufEnum as _;
 use raft::eraftpb::{Message, MessageType};
 use raftkv_channels::RequestId;
-use raftkv_demo_language::Members;
+use raftkv_demo::language::Members;
 use raftkv_transport::Packet;
 
 use crate::script_runner::event_log::EventLog;

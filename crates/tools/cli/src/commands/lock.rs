@@ -14,6 +14,7 @@ use std::time::Duration;
 use clap::Args;
 use raftkv_client::{Client, Error};
 use raftkv_config::values::duration;
+use raftkv_process::ProcessGroup;
 use raftkv_process::Signals;
 use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
@@ -24,7 +25,6 @@ use super::{ClientCommand, CommandError, Printer, Result};
 use crate::client::TTL_MAX;
 use crate::error::warn;
 use crate::printer::escape;
-use crate::process_group::ProcessGroup;
 
 const EXAMPLES: &str = "\
 The command runs in a process group of its own, and cannot read from the terminal. It gets RAFTKV_LOCK_TOKEN, a fencing
@@ -218,7 +218,7 @@ impl Lock {
         let (group, _) = ProcessGroup::spawn(command).map_err(failed)?;
 
         let mut lost = pin!(lost);
-        let mut exited = pin!(group.wait());
+        let mut exited = pin!(group.wait(warn));
         // If renewals fail, `lost` completes with a quarter of the TTL left. The command gets half
         // of that time to exit, so it is killed before the lease expires.
         let grace = self.ttl / 8;

@@ -10,6 +10,7 @@ mod completions;
 mod config;
 mod del;
 mod delete_backups;
+mod demo;
 pub mod etcd;
 mod export;
 mod export_etcd;
@@ -52,7 +53,6 @@ use clap::Subcommand;
 
 pub use self::serve::Serve;
 use crate::client::{ClientCommand, CommandGroup, RemoteCommand};
-use crate::demo::Demo;
 use crate::error::{CommandError, Result};
 use crate::printer::{OutputFormat, Printer};
 
@@ -60,7 +60,7 @@ use crate::printer::{OutputFormat, Printer};
 // connection.
 #[derive(Debug, Subcommand)]
 pub enum CliCommand {
-    Demo(Demo),
+    Demo(demo::Demo),
     Config(Box<config::ShowConfig>),
     Put(RemoteCommand<put::Put>),
     Get(RemoteCommand<get::Get>),

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use clap::Args;
 use raftkv_client::{Client, Event};
+use raftkv_process::{ProcessGroup, reap_orphans};
 use rustix::process::Signal;
 use tokio::io::Interest;
 use tokio::net::unix::pipe::Sender;
@@ -22,7 +23,6 @@ use super::{ClientCommand, CommandError, Printer, Result};
 use crate::client::next_update;
 use crate::error::warn;
 use crate::keys::{self, OneKey};
-use crate::process_group::{ProcessGroup, reap_orphans};
 use crate::security::Security;
 
 const EXAMPLES: &str = "\
@@ -188,7 +188,7 @@ async fn run(program: &OsStr, arguments: &[OsString], event: &Event, running: &m
     let value = event.put.as_ref().map(|put| put.value.clone()).unwrap_or_default();
     // The command need not read the value, so a failed write is ignored.
     let written = spawn_blocking(move || stdin.write_all(&value));
-    let (_, code) = tokio::join!(written, group.wait_and_release(running));
+    let (_, code) = tokio::join!(written, group.wait_and_release(running, warn));
     let code = code.map_err(failed)?;
     if code != 0 {
         warn(format_args!(

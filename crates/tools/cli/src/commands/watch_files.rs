@@ -14,6 +14,7 @@ use clap::Args;
 use raftkv_base::message::quote;
 use raftkv_base::{Backoff, counted};
 use raftkv_client::{Client, Error, Range, Update};
+use raftkv_process::ProcessGroup;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -24,7 +25,6 @@ use crate::client::next_update;
 use crate::error::{warn, without_outcome};
 use crate::files::mirror::{Mirror, Origin, Snapshot};
 use crate::files::{self, Value};
-use crate::process_group::ProcessGroup;
 use crate::security::Security;
 
 /// The pauses before a failed update or command is retried. A new change ends the pause.

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use raftkv_base::{blocking, counted};
+use raftkv_process::ProcessGroup;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
@@ -18,7 +19,6 @@ use crate::error::warn;
 use crate::files::Error;
 use crate::files::mirror::{Counts, Mirror, Outcome, Snapshot};
 use crate::printer::escape_line;
-use crate::process_group::ProcessGroup;
 
 /// A check or a command that takes longer gets a warning, because it holds back all changes.
 const COMMAND_SLOW: Duration = Duration::from_secs(10);
@@ -143,7 +143,7 @@ impl<'a> Updater<'a> {
         let failed = |error| format!("cannot run {name}: {error}");
         let (group, _child) = ProcessGroup::spawn(command).map_err(failed)?;
 
-        let mut exit = pin!(group.wait_and_release(self.running));
+        let mut exit = pin!(group.wait_and_release(self.running, warn));
         if let Ok(code) = timeout(COMMAND_SLOW, &mut exit).await {
             return code.map_err(failed);
         }

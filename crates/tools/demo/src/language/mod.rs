@@ -1,7 +1,7 @@
 //! The commands that `raftkv demo` shares with the lab, the interactive simulation in
 //! `docs/lab.md`.
 //!
-//! This crate parses a command, finds the members that it names, and rejects a command that would
+//! This module parses a command, finds the members that it names, and rejects a command that would
 //! do nothing. The demo then runs the command on real processes, and the lab runs it in the
 //! simulation. Each error is a message for the user.
 
@@ -12,10 +12,10 @@ pub use self::members::{Members, ProcessState, RequestTarget};
 pub use self::partitions::{NetworkChange, Partitions};
 
 /// The help text for the shared commands.
-pub const COMMANDS: &str = include_str!("../commands.txt").trim_ascii_end();
+pub const COMMANDS: &str = include_str!("../../commands.txt").trim_ascii_end();
 
 /// The help text for the commands that only the lab has. The lab parses those commands itself.
-pub const LAB_COMMANDS: &str = include_str!("../lab-commands.txt").trim_ascii_end();
+pub const LAB_COMMANDS: &str = include_str!("../../lab-commands.txt").trim_ascii_end();
 
 /// One of [`COMMANDS`].
 pub enum DemoCommand {

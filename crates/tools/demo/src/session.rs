@@ -1,14 +1,12 @@
-//! Runs the commands that the user types. [`raftkv_demo_language`] parses them.
+//! Runs the commands that the user types. [`crate::language`] parses them.
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use raftkv_base::blocking;
+use raftkv_base::message::escape;
 use raftkv_client::{Client, Error, Position, RaftRole};
-use raftkv_demo_language::{
-    Action, COMMANDS, DemoCommand, DemoRequest, Members, NetworkChange, RequestTarget, split_command, split_line,
-};
 use tokio::signal::unix::Signal;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -17,7 +15,9 @@ use super::IDS;
 use super::member::DemoMember;
 use super::network::Network;
 use super::terminal::{PROMPT, Terminal};
-use crate::printer::escape;
+use crate::language::{
+    Action, COMMANDS, DemoCommand, DemoRequest, Members, NetworkChange, RequestTarget, split_command, split_line,
+};
 
 /// How long a request may block the prompt. The request then continues in the background.
 const FOREGROUND_TIME_MAX: Duration = Duration::from_secs(1);

@@ -8,6 +8,7 @@ use std::time::Duration;
 use std::{env, io};
 
 use raftkv_base::blocking;
+use raftkv_process::ProcessGroup;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::net::TcpStream;
 use tokio::time::sleep;
@@ -15,7 +16,6 @@ use tokio::time::sleep;
 use super::IDS;
 use super::faults::ProcessFault;
 use super::network::{DemoAddresses, Network, OpenPort, listen};
-use crate::process_group::ProcessGroup;
 
 /// Three times the default, so that a person can follow an election.
 const ELECTION_TICKS: u64 = 30;

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use raftkv_client::{Client, Position};
-use raftkv_demo_language::ProcessState;
 use tokio::io::{AsyncBufReadExt, BufReader, copy, sink};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -17,6 +16,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::IDS;
 use super::faults::InjectedFaults;
+use crate::language::ProcessState;
 
 /// The sender ID for a request that does not name its sender, such as a discovery request. No
 /// member has this ID, so no fault is injected for it.

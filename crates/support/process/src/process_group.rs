@@ -8,14 +8,13 @@ use std::process::{self, Child, Command};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use raftkv_process::Watchdog;
 use rustix::io::retry_on_intr;
 use rustix::process::{Pid, Signal, WaitOptions, kill_process_group, test_kill_process_group, wait, waitpid};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
-use crate::error::warn;
+use crate::Watchdog;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -44,8 +43,9 @@ impl ProcessGroup {
         Ok((ProcessGroup { id: Pid::from_child(&child), watchdog }, child))
     }
 
-    /// Waits until the command exits, and returns its exit code as a shell would.
-    pub async fn wait(&self) -> io::Result<u8> {
+    /// Waits until the command exits, and returns its exit code as a shell would. `warn` gets a
+    /// message for the user if the command has to be killed.
+    pub async fn wait(&self, warn: fn(String)) -> io::Result<u8> {
         let id = self.id;
         loop {
             let changed = spawn_blocking(move || retry_on_intr(|| waitpid(Some(id), WaitOptions::UNTRACED)));
@@ -60,9 +60,7 @@ impl ProcessGroup {
             // prompt.
             let stopped_by = status.stopping_signal();
             if stopped_by == Some(Signal::TTIN.as_raw()) || stopped_by == Some(Signal::TTOU.as_raw()) {
-                warn(format_args!(
-                    "killing the command, because it tried to use the terminal, which raftkv does not support"
-                ));
+                warn("killing the command, because it tried to use the terminal, which raftkv does not support".into());
                 self.signal(Signal::KILL);
             }
         }
@@ -71,9 +69,9 @@ impl ProcessGroup {
     /// Like [`Self::wait`], but keeps the group in `running` meanwhile, where a caller that cancels
     /// the wait finds it. The remaining processes live on, because the command may have started a
     /// background service.
-    pub async fn wait_and_release(self, running: &mut Option<Self>) -> io::Result<u8> {
+    pub async fn wait_and_release(self, running: &mut Option<Self>, warn: fn(String)) -> io::Result<u8> {
         IS_WAITING.store(true, Ordering::Relaxed);
-        let code = running.insert(self).wait().await;
+        let code = running.insert(self).wait(warn).await;
         if let Some(group) = running.take() {
             group.release();
         }

@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 
 use raftkv_base::counted;
+use raftkv_base::message::escape;
 use raftkv_log::LogPosition;
 use raftkv_log::offline::EntryContent;
 use raftkv_store::command::{Block, Command, Envelope, KeyRange, Op};
 use serde::Serialize;
-
-use crate::printer::escape;
 
 /// Longer keys and values are truncated.
 const SHOWN_BYTES_MAX: usize = 48;

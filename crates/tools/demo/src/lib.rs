@@ -1,4 +1,4 @@
-//! `raftkv demo`.
+//! `raftkv demo`: a temporary cluster that the user breaks with the commands of [`language`].
 //!
 //! The members are ordinary server processes. The demo injects faults from the outside: with
 //! signals, and with a proxy in front of each peer port. `docs/lab/README.md` has the
@@ -7,6 +7,7 @@
 mod console;
 mod entries;
 mod faults;
+pub mod language;
 mod logs;
 mod member;
 mod network;
@@ -18,19 +19,16 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clap::Args;
 use raftkv_client::Client;
-use raftkv_demo_language::COMMANDS;
 use raftkv_process::Signals;
 use tempfile::TempDir;
 use tokio::signal::unix::{SignalKind, signal};
 
+use self::language::COMMANDS;
 use self::logs::Logs;
 use self::member::DemoMember;
 use self::network::{Network, listen};
 use self::session::DemoSession;
-use crate::client::block_on;
-use crate::error::{CommandError, Result};
 
 const IDS: [u64; 3] = [1, 2, 3];
 
@@ -43,35 +41,33 @@ const SAMPLE_KEYS: [(&str, &str); 4] = [
     ("services/api/2", "10.0.0.2:8080"),
 ];
 
-/// Start a temporary cluster of three members on this machine, and break it
-///
-/// It starts with sample keys, Redis ports, and a web console that shows the log of each member.
-/// It then reads commands from stdin. It needs no root privileges.
-#[derive(Debug, Args)]
-#[command(after_help = COMMANDS)]
-pub struct Demo {}
-
-impl Demo {
-    pub fn run(self) -> Result<()> {
-        block_on(run()).map_err(CommandError::failed)
-    }
+/// Why the demo has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("cannot start the demo: {0}")]
+    Start(io::Error),
+    #[error(transparent)]
+    Client(#[from] raftkv_client::Error),
+    #[error("cannot write to stdout: {0}")]
+    Output(#[from] io::Error),
 }
 
-async fn run() -> Result<()> {
-    let failed = |error: io::Error| CommandError::File(format!("cannot start the demo: {error}"));
-    let mut signals = Signals::listen().and_then(|signals| signals.and(SignalKind::hangup())).map_err(failed)?;
-    let exits = signal(SignalKind::child()).map_err(failed)?;
+/// Runs the demo on stdin and stdout, until the user quits or a signal arrives. The members are
+/// processes of the current program, which must be `raftkv`.
+pub async fn run() -> Result<(), Error> {
+    let mut signals = Signals::listen().and_then(|signals| signals.and(SignalKind::hangup())).map_err(Error::Start)?;
+    let exits = signal(SignalKind::child()).map_err(Error::Start)?;
 
     // The members are dropped first, so they stop before their directory is deleted.
-    let directory = TempDir::with_prefix("raftkv-demo-").map_err(failed)?;
-    let network = Arc::new(Network::new().map_err(failed)?);
+    let directory = TempDir::with_prefix("raftkv-demo-").map_err(Error::Start)?;
+    let network = Arc::new(Network::new().map_err(Error::Start)?);
     let console_network = network.clone();
     let logs = Arc::new(Logs::new(directory.path().to_owned()));
     let serve_console = move |socket| console::serve(console_network.clone(), logs.clone(), socket);
-    let _console = listen(network.console, serve_console).await.map_err(failed)?;
+    let _console = listen(network.console, serve_console).await.map_err(Error::Start)?;
     let mut members = IDS.map(|id| DemoMember::new(id, directory.path().join(id.to_string()), network.clone()));
     for member in &mut members {
-        member.start().await.map_err(failed)?;
+        member.start().await.map_err(Error::Start)?;
     }
 
     let endpoints = IDS.map(|id| network.url(id)).join(",");

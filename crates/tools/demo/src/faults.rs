@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use raftkv_demo_language::{Partitions, ProcessState};
 use serde::Serialize;
 
 use super::IDS;
+use crate::language::{Partitions, ProcessState};
 
 #[derive(Clone, Default)]
 pub struct InjectedFaults {
