@@ -81,7 +81,7 @@ impl Auth {
 
     /// Returns the ranges of each of a user's roles.
     fn ranges_of<'s>(&'s self, user: &'s User) -> impl Iterator<Item = &'s Ranges> {
-        user.roles.iter().filter_map(|name| Some(&self.role(name)?.ranges))
+        user.roles.iter().filter_map(|name| Some(self.role(name)?.ranges()))
     }
 }
 

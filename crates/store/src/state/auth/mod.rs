@@ -2,6 +2,7 @@
 //! [`authorize`] checks requests against them.
 
 pub(super) mod authorize;
+mod holders;
 mod merged;
 pub(super) mod role;
 pub(super) mod tokens;
@@ -11,6 +12,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use self::holders::Holders;
 use self::merged::MergedRoles;
 use self::role::{Permissions, Role};
 use self::tokens::Tokens;
@@ -35,7 +37,8 @@ pub struct Auth {
     pub(super) is_enabled: bool,
     /// Counts the changes of users, roles and `is_enabled`.
     pub(super) version: u64,
-    pub(super) users: Tree<Arc<User>>,
+    users: Tree<Arc<User>>,
+    holders: Holders,
     pub(super) roles: Tree<Arc<Role>>,
     pub(super) tokens: Tokens,
     pub(super) merged: MergedRoles,
@@ -83,6 +86,35 @@ impl Auth {
         &self.tokens
     }
 
+    /// Adds a user, who must not exist.
+    pub(super) fn add_user(&mut self, name: &str, user: User) {
+        for role in &user.roles {
+            self.holders.add(role, name);
+        }
+        self.users.insert(name.as_bytes().into(), Arc::new(user));
+    }
+
+    /// Estimates how many users, grants and tokens a change affects. It may stop counting at
+    /// `count_max`.
+    pub(super) fn affected_by(&self, change: &AuthChange, count_max: usize) -> usize {
+        match change {
+            AuthChange::Disable => self.users.len(),
+            AuthChange::DeleteRole { role } => self.holders.of(role).take(count_max).count(),
+            AuthChange::DeleteUser { user } => {
+                self.user(user).map_or(0, |user| user.roles.len()) + self.tokens.count_of_user(user)
+            }
+            AuthChange::SetPassword { user, .. } => self.tokens.count_of_user(user),
+            AuthChange::Bootstrap
+            | AuthChange::Enable
+            | AuthChange::AddUser { .. }
+            | AuthChange::AddRole { .. }
+            | AuthChange::GrantRole { .. }
+            | AuthChange::RevokeRole { .. }
+            | AuthChange::GrantPermission { .. }
+            | AuthChange::RevokePermission { .. } => 1,
+        }
+    }
+
     /// Applies a change. A rejected one changes nothing.
     pub(super) fn change(&mut self, change: AuthChange) -> Result<(), AuthError> {
         self.merged = MergedRoles::default();
@@ -90,7 +122,7 @@ impl Auth {
         match change {
             AuthChange::Bootstrap => {
                 let root = User { password: None, roles: [ROOT.to_owned()].into(), logins_since: version };
-                self.users.insert(ROOT.as_bytes().into(), Arc::new(root));
+                self.add_user(ROOT, root);
                 self.is_enabled = true;
             }
             AuthChange::Enable => {
@@ -105,16 +137,22 @@ impl Auth {
                 // The tokens no longer grant access, but they stay to identify their users. A
                 // client that retries a write then still finds its stored result.
                 self.is_enabled = false;
-                self.change_all_users(|user| user.logins_since = version);
+                for (name, _) in self.users.clone().iter() {
+                    let user = self.users.get_mut(name).expect("the copy has the same users");
+                    Arc::make_mut(user).logins_since = version;
+                }
             }
             AuthChange::AddUser { user, .. } if self.user(&user).is_some() => return Err(AuthError::UserExists),
             AuthChange::AddUser { user, password } => {
                 let added = User { password, roles: BTreeSet::new(), logins_since: version };
-                self.users.insert(user.as_bytes().into(), Arc::new(added));
+                self.add_user(&user, added);
             }
             AuthChange::DeleteUser { user } => {
                 self.protect_root(user == ROOT)?;
-                self.users.remove(user.as_bytes()).ok_or(AuthError::UserNotFound)?;
+                let deleted = self.users.remove(user.as_bytes()).ok_or(AuthError::UserNotFound)?;
+                for role in &deleted.roles {
+                    self.holders.remove(role, &user);
+                }
                 self.tokens.remove_of_user(&user);
             }
             AuthChange::SetPassword { user, password } => {
@@ -126,31 +164,34 @@ impl Auth {
             AuthChange::GrantRole { user, role } => {
                 // The role `root` is built in, so it need not be in `roles`.
                 let role_exists = role == ROOT || self.role(&role).is_some();
-                let user = self.user_mut(&user)?;
+                let changed = self.user_mut(&user)?;
                 if !role_exists {
                     return Err(AuthError::RoleNotFound);
                 }
-                user.roles.insert(role);
+                if changed.roles.insert(role.clone()) {
+                    self.holders.add(&role, &user);
+                }
             }
             AuthChange::RevokeRole { user, role } => {
                 self.protect_root(user == ROOT && role == ROOT)?;
                 self.user_mut(&user)?.roles.take(&role).ok_or(AuthError::RoleNotGranted)?;
+                self.holders.remove(&role, &user);
             }
             AuthChange::AddRole { role } if self.role(&role).is_some() => return Err(AuthError::RoleExists),
             AuthChange::AddRole { role } => self.roles.insert(role.as_bytes().into(), Arc::default()),
             AuthChange::DeleteRole { role } => {
                 self.protect_root(role == ROOT)?;
                 self.roles.remove(role.as_bytes()).ok_or(AuthError::RoleNotFound)?;
-                self.change_all_users(|user| {
-                    user.roles.remove(&role);
-                });
+                for user in Vec::from_iter(self.holders.of(&role)) {
+                    self.user_mut(&user).expect("a holder of a role exists").roles.remove(&role);
+                    self.holders.remove(&role, &user);
+                }
             }
             AuthChange::GrantPermission { role, keys, access } => {
-                self.change_role(&role, |permissions| permissions.insert(keys, access))?;
+                self.permissions_mut(&role)?.insert(keys, access);
             }
             AuthChange::RevokePermission { role, keys } => {
-                let revoked = self.change_role(&role, |permissions| permissions.remove(&keys))?;
-                revoked.ok_or(AuthError::PermissionNotGranted)?;
+                self.permissions_mut(&role)?.remove(&keys).ok_or(AuthError::PermissionNotGranted)?;
             }
         }
         self.version = version;
@@ -167,18 +208,9 @@ impl Auth {
         self.users.get_mut(name.as_bytes()).map(Arc::make_mut).ok_or(AuthError::UserNotFound)
     }
 
-    fn change_all_users(&mut self, change: impl Fn(&mut User)) {
-        for (name, _) in self.users.clone().iter() {
-            change(Arc::make_mut(self.users.get_mut(name).expect("the copy has the same users")));
-        }
-    }
-
-    fn change_role<T>(&mut self, name: &str, change: impl FnOnce(&mut Permissions) -> T) -> Result<T, AuthError> {
-        let role = self.roles.get_mut(name.as_bytes()).ok_or(AuthError::RoleNotFound)?;
-        let mut permissions = role.permissions().clone();
-        let output = change(&mut permissions);
-        *role = Arc::new(Role::new(permissions));
-        Ok(output)
+    fn permissions_mut(&mut self, role: &str) -> Result<&mut Permissions, AuthError> {
+        let role = self.roles.get_mut(role.as_bytes()).ok_or(AuthError::RoleNotFound)?;
+        Ok(Arc::make_mut(role).permissions_mut())
     }
 }
 

@@ -1,6 +1,7 @@
 //! A role: a set of permissions on key ranges.
 
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
 
 use crate::command::{Access, Bounds};
 
@@ -8,28 +9,46 @@ use crate::command::{Access, Bounds};
 pub type Permissions = BTreeMap<Bounds, Access>;
 
 /// A set of permissions, indexed for lookups by key.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default)]
 pub struct Role {
     permissions: Permissions,
-    pub(super) ranges: Ranges,
+    /// The first lookup after a change builds the index, so that a series of grants builds it once.
+    ranges: OnceLock<Ranges>,
 }
 
 impl Role {
-    /// Builds the index of `permissions`.
+    /// Returns a role with these permissions.
     pub fn new(permissions: Permissions) -> Self {
-        let union_of = |wanted: Access| {
-            let granted = permissions.iter().filter(|(_, access)| [wanted, Access::ReadWrite].contains(access));
-            union(granted.map(|(keys, _)| keys))
-        };
-        let ranges = Ranges { readable: union_of(Access::Read), writable: union_of(Access::Write) };
-        Role { permissions, ranges }
+        Role { permissions, ranges: OnceLock::new() }
     }
 
     /// Returns the permissions as they were granted.
     pub fn permissions(&self) -> &Permissions {
         &self.permissions
     }
+
+    pub(super) fn permissions_mut(&mut self) -> &mut Permissions {
+        self.ranges.take();
+        &mut self.permissions
+    }
+
+    pub(super) fn ranges(&self) -> &Ranges {
+        let union_of = |wanted: Access| {
+            let granted = self.permissions.iter().filter(|(_, access)| [wanted, Access::ReadWrite].contains(access));
+            union(granted.map(|(keys, _)| keys))
+        };
+        self.ranges.get_or_init(|| Ranges { readable: union_of(Access::Read), writable: union_of(Access::Write) })
+    }
 }
+
+/// Roles are equal regardless of whether they are indexed yet.
+impl PartialEq for Role {
+    fn eq(&self, other: &Self) -> bool {
+        self.permissions == other.permissions
+    }
+}
+
+impl Eq for Role {}
 
 /// The readable keys and the writable keys, each as sorted ranges that neither overlap nor touch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

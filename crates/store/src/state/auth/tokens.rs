@@ -120,6 +120,10 @@ impl Tokens {
         }
     }
 
+    pub(super) fn count_of_user(&self, user: &str) -> usize {
+        self.by_user.get(user.as_bytes()).map_or(0, Tree::len)
+    }
+
     pub(crate) fn remove(&mut self, hash: &[u8]) -> Option<Token> {
         let token = self.by_hash.remove(hash)?;
         self.deadlines.remove(hash, token.deadline);

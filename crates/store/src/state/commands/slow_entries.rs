@@ -52,8 +52,7 @@ impl State {
         match *command {
             // Plain puts are fast, and an entry has at most a few thousand.
             Command::Put { .. } => 0,
-            // A single change may affect all users, or all their tokens.
-            Command::Auth(_) => self.auth.users.len() + self.auth.tokens.len(),
+            Command::Auth(ref change) => self.auth.affected_by(change, KEYS_MAX.get() + 1),
             // A lease that is closed after its deadline expires at once.
             Command::CloseLeases(ref closings) => {
                 let keys = closings.iter().flat_map(|closing| self.leases.keys(closing.lease));

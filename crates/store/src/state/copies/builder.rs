@@ -79,7 +79,7 @@ impl StateBuilder {
 
     /// Adds a user.
     pub fn add_user(&mut self, name: &str, password: Option<PasswordHash>, roles: BTreeSet<String>) {
-        self.state.auth.users.insert(name.as_bytes().into(), Arc::new(User { password, roles, logins_since: 0 }));
+        self.state.auth.add_user(name, User { password, roles, logins_since: 0 });
     }
 
     /// Adds a role.

@@ -3,7 +3,7 @@ use proptest::test_runner::RngSeed;
 
 use super::*;
 use crate::command::{Access, AuthChange, Compare, Envelope, LeaseOption, Operand, PasswordHash, Query, Relation};
-use crate::state::{ApplyError, AuthError, Output, State};
+use crate::state::{ApplyError, AuthError, Output, State, read_snapshot, write_snapshot};
 
 const APP: Identity<'_> = Identity { user: "app", proof: Proof::Certificate, has_open_access: true };
 const ADMIN: Identity<'_> = Identity { user: ROOT, ..APP };
@@ -340,6 +340,55 @@ fn only_users_with_many_roles_are_merged() {
         let rights = Rights::new(&state.auth, &state.leases, "app", state.auth.user("app").unwrap());
         assert_eq!(rights.merged.is_some(), is_merged);
     }
+}
+
+#[test]
+fn deleted_role_leaves_exactly_its_users() {
+    let mut state = State::bootstrapped(1);
+    let grant = |user: &str, role: &str| AuthChange::GrantRole { user: user.into(), role: role.into() };
+    for name in ["a", "ab", "b", "bb", "gone", "revoked"] {
+        state.change(AuthChange::AddUser { user: name.into(), password: None });
+        state.change(AuthChange::AddRole { role: name.into() });
+        state.change(grant(name, name));
+    }
+    // The role "a" with the user "bb" must not be taken for the role "ab" with the user "b".
+    for (user, role) in [("bb", "a"), ("bb", "a"), ("b", "ab"), ("gone", "a"), ("revoked", "a")] {
+        state.change(grant(user, role));
+    }
+    state.change(AuthChange::DeleteUser { user: "gone".into() });
+    state.change(AuthChange::RevokeRole { user: "revoked".into(), role: "a".into() });
+    let mut snapshot = Vec::new();
+    write_snapshot(&state, &mut snapshot).unwrap();
+
+    for mut state in [read_snapshot(&snapshot[..]).unwrap(), state] {
+        let delete = AuthChange::DeleteRole { role: "a".into() };
+        assert_eq!(state.auth.affected_by(&delete, 9), 2);
+        state.change(delete);
+        let roles = state.auth.users().map(|(_, user)| Vec::from_iter(user.roles.clone()).join(" "));
+        assert_eq!(Vec::from_iter(roles), ["", "ab", "ab b", "bb", "revoked"]);
+    }
+}
+
+/// A change must not copy the other users, the role's other permissions or the user's other roles.
+#[test]
+fn changes_of_roles_take_linear_work() {
+    let allocations = |count: usize| {
+        let mut state = State::with_roles(&[&[]]);
+        let names = || (1..=count).map(|number| number.to_string());
+        let measured = allocation_counter::measure(|| {
+            for name in names() {
+                let keys = Bounds::of(&KeyRange::One(name.as_bytes().into()));
+                state.change(AuthChange::AddUser { user: name.clone(), password: None });
+                state.change(AuthChange::AddRole { role: name.clone() });
+                state.change(AuthChange::GrantRole { user: "app".into(), role: name });
+                state.change(AuthChange::GrantPermission { role: "0".into(), keys, access: Access::Read });
+            }
+            names().for_each(|role| state.auth.change(AuthChange::DeleteRole { role }).unwrap());
+        });
+        measured.count_total
+    };
+    let (few, many) = (allocations(100), allocations(1000));
+    assert!(many < 12 * few, "{few} and {many} allocations");
 }
 
 /// Enough roles that revocations take the user across [`SEARCHED_ROLES_MAX`].

@@ -13,8 +13,8 @@ fn second_request_reads_no_role() {
     let (merged, role) = (MergedRoles::default(), role(3));
     let mut reads = 0;
     for _ in 0..2 {
-        let roles = [&role.ranges; 1000].into_iter().inspect(|_| reads += 1);
-        assert_eq!(merged.of("app", roles).as_deref(), Some(&role.ranges));
+        let roles = [role.ranges(); 1000].into_iter().inspect(|_| reads += 1);
+        assert_eq!(merged.of("app", roles).as_deref(), Some(role.ranges()));
     }
     assert_eq!(reads, 1000);
 }
@@ -23,7 +23,7 @@ fn second_request_reads_no_role() {
 #[test]
 fn large_role_is_not_copied_for_every_user() {
     let (merged, role) = (MergedRoles::default(), role(1000));
-    let is_cached = |user: &usize| merged.of(&user.to_string(), [&role.ranges].into_iter()).is_some();
+    let is_cached = |user: &usize| merged.of(&user.to_string(), [role.ranges()].into_iter()).is_some();
     assert_eq!((0..100).filter(is_cached).count(), 5);
     assert!(is_cached(&0));
 }

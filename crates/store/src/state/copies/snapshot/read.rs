@@ -147,9 +147,11 @@ fn read_auth(input: &mut HashedReader<impl Read>) -> Result<Auth, InvalidSnapsho
     type Named<T> = Vec<(String, T)>;
     let (is_enabled, version, users, roles): (_, _, Named<User>, Named<Permissions>) =
         command::from_bytes(&input.bytes()?).ok_or(CORRUPT)?;
-    let mut auth = Auth { is_enabled, version, ..Auth::default() };
+    let mut auth = Auth::default();
+    auth.is_enabled = is_enabled;
+    auth.version = version;
     for (name, user) in users {
-        auth.users.insert(name.as_bytes().into(), Arc::new(user));
+        auth.add_user(&name, user);
     }
     for (name, permissions) in roles {
         auth.roles.insert(name.as_bytes().into(), Arc::new(Role::new(permissions)));
