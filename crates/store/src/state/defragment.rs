@@ -12,8 +12,9 @@
 //! A pass changes nothing that a reader or a command can see, so each member runs it on its own.
 //! It skips whatever a copy of the state shares, because moving that would double its memory.
 //!
-//! A *pass* covers the whole state: first its trees, then the values in the history. The history
-//! stores its changes in *chunks* of consecutive revisions.
+//! A *pass* covers first the state's trees, then the values in the history. The history stores its
+//! changes in *chunks* of consecutive revisions. Stored results are packed and short-lived, so they
+//! stay where they are.
 
 use std::ops::ControlFlow::{self, Continue};
 use std::sync::{Arc, Weak};
@@ -46,7 +47,6 @@ impl State {
         let mut trees: Vec<&mut dyn Defragment> =
             vec![&mut self.keys, &mut self.tombstones, self.history.tree(), self.deletions.tree()];
         trees.extend(self.leases.trees());
-        trees.extend(self.stored_results.trees());
         while let Some(tree) = trees.get_mut(pass.trees) {
             tree.defragment(pass)?;
             pass.trees += 1;

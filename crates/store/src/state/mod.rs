@@ -498,13 +498,13 @@ impl State {
     /// Returns each stored result with the time at which it was written. A result that cannot be
     /// decoded is `None`.
     pub fn stored_results(&self) -> impl Iterator<Item = (StoreInstant, Option<CommandResult>)> {
-        let stored = self.stored_results.iter_from(0);
-        stored.map(|(_, stored)| (stored.deadline.before(KEPT_MILLIS), command::from_bytes(&stored.result)))
+        let stored = self.stored_results.iter();
+        stored.map(|stored| (stored.deadline.before(KEPT_MILLIS), command::from_bytes(stored.result)))
     }
 
     /// Returns when the oldest stored result was written.
     pub(crate) fn oldest_result_time(&self) -> Option<StoreInstant> {
-        Some(self.stored_results.deadlines().first()?.before(KEPT_MILLIS))
+        Some(self.stored_results.first_deadline()?.before(KEPT_MILLIS))
     }
 
     /// Returns a work limit, in keys, that is enough to count and sort all keys at any revision.
@@ -602,7 +602,7 @@ impl State {
         if let Err(error) = work_limit.copy(stored.result.len()) {
             return Some(CommandResult::new(self.revision, Err(error)));
         }
-        let first = command::from_bytes(&stored.result).expect("the result was encoded here");
+        let first = command::from_bytes(stored.result).expect("the result was encoded here");
         Some(CommandResult { is_retry: true, ..first })
     }
 

@@ -8,16 +8,22 @@
 //! - A large result (above 4 KiB) is accepted if the total stays within 32 MiB.
 //! - A medium result (above 128 bytes) is accepted if the total stays within 48 MiB.
 //! - A small result is accepted until the total has reached 64 MiB.
+//!
+//! All results are kept equally long, and the store's clock never goes back. So they expire in the
+//! order of their arrival, and a [`Queue`] holds them. An [`Index`] finds them by ID.
 
+mod index;
+mod queue;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use raftkv_base::{PROCESS_PAUSE_MAX, RETRY_TIME_MAX, WRITE_AGE_MAX};
 
-use super::map::deadlines::Deadlines;
-use super::map::key::Key;
-use super::map::relocation::{Defragment, Defragmentation, MOVED_BYTES_MAX, Relocate};
-use super::map::tree::Tree;
+use self::index::Index;
+use self::queue::{Position, Queue};
 use crate::clocks::StoreInstant;
 use crate::command::Envelope;
 
@@ -47,35 +53,45 @@ const TOTAL_WITH_MEDIUM_BYTES_MAX: u64 = 48 << 20;
 /// The encoded result of an operation that returns no values is at most this large.
 pub(super) const PLAIN_RESULT_BYTES_MAX: u64 = 20;
 
-/// Memory for a result besides its bytes: its slots in two trees, and a second copy of its ID.
-const OVERHEAD_BYTES: u64 = 224;
+/// Memory for a result besides its bytes: 24 for its header, and up to 40 in the index.
+const OVERHEAD_BYTES: u64 = 64;
 
-#[derive(Debug, Clone, PartialEq)]
-pub struct StoredResult {
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct StoredResult<'a> {
+    pub id: &'a [u8],
     /// The hash of the command. It distinguishes a retry from a different command with the same ID.
     pub command: u64,
     /// The result, in the format of `command::to_bytes`.
-    pub result: Bytes,
+    pub result: &'a [u8],
     pub deadline: StoreInstant,
 }
 
-#[derive(Debug, Clone, Default, PartialEq)]
+#[derive(Debug, Clone, Default)]
 pub struct StoredResults {
-    by_id: Tree<StoredResult>,
-    deadlines: Deadlines,
+    queue: Queue,
+    index: Index,
+    /// The overdue results with the earliest deadline, by ID. They expire in this order, because
+    /// that is the only order among them that a snapshot preserves.
+    expiring: Arc<[Position]>,
+    /// How many of `expiring` are gone.
+    expired: usize,
+    /// Where the results with later deadlines begin.
+    waiting: Position,
+    len: usize,
     bytes: u64,
     /// The part of `bytes` that belongs to large results.
     large_bytes: u64,
 }
 
 impl StoredResults {
-    pub fn get(&self, id: &[u8]) -> Option<&StoredResult> {
-        self.by_id.get(id)
+    pub fn get(&self, id: &[u8]) -> Option<StoredResult<'_>> {
+        let position = self.index.find(id, |position| self.queue.get(position).id == id)?;
+        Some(self.queue.get(position))
     }
 
     /// Returns the approximate memory usage.
     pub fn size_bytes(&self) -> u64 {
-        self.bytes + self.by_id.len() as u64 * OVERHEAD_BYTES
+        self.bytes + self.len as u64 * OVERHEAD_BYTES
     }
 
     /// Returns the size of the results above 4 KiB.
@@ -101,45 +117,124 @@ impl StoredResults {
     }
 
     /// Stores the result of a new write at the time `now`.
-    pub fn keep(&mut self, id: &[u8], command: u64, result: Bytes, now: StoreInstant) {
-        self.add(id, StoredResult { command, result, deadline: now.after(KEPT_MILLIS) });
+    pub fn keep(&mut self, id: &[u8], command: u64, result: &[u8], now: StoreInstant) {
+        self.push(StoredResult { id, command, result, deadline: now.after(KEPT_MILLIS) });
     }
 
-    /// Stores a result that already has a deadline, such as one from a snapshot.
-    pub fn add(&mut self, id: &[u8], stored: StoredResult) {
-        self.bytes += size_bytes(id, &stored);
-        self.large_bytes += large_bytes(id, &stored);
-        self.deadlines.add(id, stored.deadline);
-        self.by_id.insert(Key::from(id), stored);
+    fn push(&mut self, stored: StoredResult<'_>) {
+        self.len += 1;
+        self.bytes += stored.size_bytes();
+        self.large_bytes += stored.large_bytes();
+        self.index.insert(stored.id, self.queue.push(stored));
     }
 
-    /// Drops up to `count_max` overdue results.
+    /// Drops up to `count_max` overdue results, in the order of their deadlines and then their IDs.
     pub fn expire(&mut self, now: StoreInstant, count_max: usize) {
         for _ in 0..count_max {
-            let Some(id) = self.deadlines.first_overdue(now) else { return };
-            let stored = self.by_id.remove(&id).expect("a result exists until its deadline");
-            self.deadlines.remove(&id, stored.deadline);
-            self.bytes -= size_bytes(&id, &stored);
-            self.large_bytes -= large_bytes(&id, &stored);
+            let Some(position) = self.next_overdue(now) else { break };
+            let stored = self.queue.get(position);
+            self.index.remove(stored.id, position);
+            self.len -= 1;
+            self.bytes -= stored.size_bytes();
+            self.large_bytes -= stored.large_bytes();
+            self.expired += 1;
+            if self.expired == self.expiring.len() {
+                self.free_expired();
+            }
         }
     }
 
+    /// Returns the result that expires next, if it is overdue.
+    fn next_overdue(&mut self, now: StoreInstant) -> Option<Position> {
+        if self.expiring.is_empty() {
+            let deadline = self.first_deadline().filter(|deadline| *deadline < now)?;
+            let overdue = self.queue.iter_from(self.waiting).take_while(|(_, stored)| stored.deadline == deadline);
+            let mut positions = Vec::from_iter(overdue.map(|(position, _)| position));
+            self.waiting = positions.last()?.next();
+            self.queue.sort_by_id(&mut positions);
+            self.expiring = positions.into();
+        }
+        Some(self.expiring[self.expired])
+    }
+
+    /// Frees what only the results in `expiring` have used.
+    fn free_expired(&mut self) {
+        self.expiring = Arc::default();
+        self.expired = 0;
+        let Some((first, _)) = self.queue.iter_from(self.waiting).next() else {
+            self.queue = Queue::default();
+            self.waiting = Position::default();
+            return;
+        };
+        self.waiting = first;
+        self.queue.drop_before(first);
+    }
+
     pub fn len(&self) -> usize {
-        self.by_id.len()
+        self.len
     }
 
-    /// Iterates over the results in ID order, skipping the first `position`.
-    pub fn iter_from(&self, position: usize) -> impl Iterator<Item = (&Key, &StoredResult)> {
-        self.by_id.iter_from(position).map(|(id, stored)| (id, stored))
+    /// Returns the earliest deadline.
+    pub fn first_deadline(&self) -> Option<StoreInstant> {
+        self.iter().next().map(|stored| stored.deadline)
     }
 
-    /// Returns the trees for defragmentation.
-    pub fn trees(&mut self) -> [&mut dyn Defragment; 2] {
-        [&mut self.by_id, self.deadlines.tree()]
+    /// Iterates over the results by deadline. The order of equal deadlines differs between members.
+    pub fn iter(&self) -> impl Iterator<Item = StoredResult<'_>> {
+        self.positions().map(|position| self.queue.get(position))
     }
 
-    pub fn deadlines(&self) -> &Deadlines {
-        &self.deadlines
+    /// Sorts the results by ID. A million results take about a tenth of a second.
+    pub fn id_order(&self) -> IdOrder {
+        let mut positions = Vec::with_capacity(self.len);
+        positions.extend(self.positions());
+        self.queue.sort_by_id(&mut positions);
+        IdOrder(positions)
+    }
+
+    fn positions(&self) -> impl Iterator<Item = Position> {
+        let waiting = self.queue.iter_from(self.waiting).map(|(position, _)| position);
+        self.expiring[self.expired..].iter().copied().chain(waiting)
+    }
+}
+
+impl PartialEq for StoredResults {
+    fn eq(&self, other: &Self) -> bool {
+        self.len == other.len && self.iter().all(|stored| other.get(stored.id) == Some(stored))
+    }
+}
+
+/// The order in which a snapshot lists the results. It keeps no result alive.
+pub struct IdOrder(Vec<Position>);
+
+impl IdOrder {
+    /// Iterates over the results, skipping the first `count`. They must not have changed since they
+    /// were sorted.
+    pub fn iter_from<'r>(&self, results: &'r StoredResults, count: usize) -> impl Iterator<Item = StoredResult<'r>> {
+        self.0[count..].iter().map(move |position| results.queue.get(*position))
+    }
+}
+
+/// Collects the results of a snapshot, whose deadlines come in any order.
+#[derive(Default)]
+pub struct Loader {
+    queue: Queue,
+    deadlines: Vec<(StoreInstant, Position)>,
+}
+
+impl Loader {
+    /// Adds a result with a new ID.
+    pub fn add(&mut self, stored: StoredResult<'_>) {
+        self.deadlines.push((stored.deadline, self.queue.push(stored)));
+    }
+
+    pub fn finish(mut self) -> StoredResults {
+        self.deadlines.sort_unstable_by_key(|(deadline, _)| *deadline);
+        let mut results = StoredResults::default();
+        for (_, position) in self.deadlines {
+            results.push(self.queue.get(position));
+        }
+        results
     }
 }
 
@@ -151,49 +246,12 @@ impl Envelope<'_> {
     }
 }
 
-fn size_bytes(id: &[u8], stored: &StoredResult) -> u64 {
-    (id.len() + stored.result.len()) as u64
-}
-
-fn large_bytes(id: &[u8], stored: &StoredResult) -> u64 {
-    let bytes = size_bytes(id, stored);
-    if bytes > LARGE_RESULT_BYTES { bytes } else { 0 }
-}
-
-impl Relocate for StoredResult {
-    fn relocate(&mut self, pass: &mut Defragmentation) {
-        if self.result.is_unique() && self.result.len() <= MOVED_BYTES_MAX {
-            pass.count(self.result.len());
-            self.result = Bytes::copy_from_slice(&self.result);
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn larger_results_run_out_of_space_earlier() {
-        for (used, largest) in [((32 << 20) - 5000, 5000), (32 << 20, 4096), ((48 << 20) - 200, 200), (48 << 20, 128)] {
-            let results = StoredResults { bytes: used, ..StoredResults::default() };
-            assert_eq!(
-                [largest, largest + 1].map(|bytes| results.may_keep(b"key", bytes - 3)),
-                [true, false],
-                "{used}"
-            );
-        }
+impl StoredResult<'_> {
+    fn size_bytes(&self) -> u64 {
+        (self.id.len() + self.result.len()) as u64
     }
 
-    #[test]
-    fn result_takes_space_until_past_its_deadline() {
-        let mut results = StoredResults::default();
-        results.keep(b"one", 0, vec![0; 4997].into(), StoreInstant(0));
-        results.keep(b"two", 0, vec![0; 4997].into(), StoreInstant(1));
-        for (late_millis, left) in [(0, 2), (1, 1), (2, 0)] {
-            results.expire(StoreInstant(KEPT_MILLIS + late_millis), 9);
-            assert_eq!(results.size_bytes(), left * (5000 + OVERHEAD_BYTES));
-            assert_eq!(results.large_bytes(), left * 5000);
-        }
+    fn large_bytes(&self) -> u64 {
+        if self.size_bytes() > LARGE_RESULT_BYTES { self.size_bytes() } else { 0 }
     }
 }

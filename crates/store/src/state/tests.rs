@@ -1,8 +1,7 @@
 //! What happens at the limits of the store. `tests/simulation/store/` covers the rest.
 
 use super::{
-    Author, HistoryCursor, HistoryQuery, KEPT_MILLIS, OpResult, Output, ReplayError, read_snapshot, stored_results,
-    write_snapshot, *,
+    Author, HistoryCursor, HistoryQuery, KEPT_MILLIS, OpResult, Output, ReplayError, read_snapshot, write_snapshot, *,
 };
 use crate::clocks::StoreTime;
 use crate::command::{
@@ -61,9 +60,7 @@ fn retried_write_gets_its_first_result() {
     let mut state = State::bootstrapped(1);
     let put = Command::Put { key: b"a", value: b"1" };
     let first = apply(&mut state, once(b"first", &put));
-    let others =
-        stored_results::StoredResult { command: 0, result: vec![0; 64 << 20].into(), deadline: StoreInstant(1) };
-    state.stored_results.add(b"others", others);
+    state.stored_results.keep(b"others", 0, &vec![0; 64 << 20], state.clock);
     let full = Err(ApplyError::TooManyResults);
     assert_eq!(apply(&mut state, once(b"new", &put)).result, full);
     apply(&mut state, Command::Put { key: b"b", value: b"1" });

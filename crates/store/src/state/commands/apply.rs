@@ -28,7 +28,7 @@ use raftkv_base::rare_paths::count_reached;
 use raftkv_log::{Entry, LogPosition, Space};
 
 use super::txn::Draft;
-use crate::command::{self, AuthChange, Closing, Command, Envelope, Identity, KeyRange};
+use crate::command::{self, AuthChange, Closing, Command, Envelope, Identity, KeyRange, Op};
 use crate::state::State;
 use crate::state::auth::authorize::Requirement;
 use crate::state::cost::{Cost, WorkLimit};
@@ -160,7 +160,7 @@ impl State {
         };
         let result = CommandResult::new(self.revision, result);
         if !result.result.as_ref().is_err_and(ApplyError::is_temporary) {
-            self.stored_results.keep(key, hash, command::to_bytes(&result), self.clock);
+            self.stored_results.keep(key, hash, &command::to_bytes(&result), self.clock);
         }
         result
     }
@@ -318,8 +318,13 @@ fn key_to_prefetch<'c>(command: &'c Command<'_>) -> Option<&'c [u8]> {
     if let Command::Put { key, .. } = command {
         return Some(key);
     }
-    // A conditional update compares the key that it writes.
     let Command::Txn(blocks) = command else { return None };
-    let compare = blocks.first()?.when.first()?;
-    Some(compare.keys.start())
+    let block = blocks.first()?;
+    match (block.when.first(), block.then.first()) {
+        // A conditional update compares the key that it writes.
+        (Some(compare), _) => Some(compare.keys.start()),
+        // A put with an idempotency key, a TTL or a lease is a transaction too.
+        (None, Some(Op::Put { key, .. })) => Some(key),
+        (None, _) => None,
+    }
 }

@@ -120,7 +120,7 @@ impl State {
         let now = self.clock;
         let absolute = self.leases.absolute_deadlines().first().map(|first| self.time().clock_at(first));
         let first_lease = self.leases.deadlines().first().into_iter().chain(absolute).min();
-        let all = [first_lease, self.stored_results.deadlines().first(), self.auth.tokens.deadlines().first()];
+        let all = [first_lease, self.stored_results.first_deadline(), self.auth.tokens.deadlines().first()];
         let Some(earliest) = all.into_iter().flatten().min() else {
             // An open lease has no deadline in the state, but it still needs clock entries. Without
             // them, the store's clock would treat the gap as an outage.

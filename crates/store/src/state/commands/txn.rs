@@ -621,7 +621,7 @@ mod tests {
     #[test]
     fn txn_can_fail_if_its_result_may_not_fit() {
         let mut state = State::bootstrapped(1);
-        state.stored_results.keep(b"others", 0, vec![0; 48 << 20].into(), StoreInstant(0));
+        state.stored_results.keep(b"others", 0, &vec![0; 48 << 20], StoreInstant(0));
         let mut then = vec![put(LeaseOption::None); 4];
         then.push(Op::Step(1));
         let blocks = [Block { then, ..Block::default() }, Block::default()];

@@ -27,7 +27,6 @@ fn used_state() -> State {
     for number in 0..KEYS {
         state.put(&key(number), &[1; 300]);
         state.leases.attach(7, &key(number));
-        state.stored_results.keep(&key(number), 0, vec![0; 50].into(), StoreInstant(0));
     }
     state.forget_history();
     (0..KEYS).step_by(2).for_each(|number| state.put(&key(number), &[2; 400]));
@@ -49,7 +48,6 @@ fn addresses(state: &State) -> Vec<*const u8> {
     }
     addresses.extend(state.tombstones.iter().map(|(key, _)| key.as_ptr()));
     addresses.extend(state.leases.keys(7).map(<[u8]>::as_ptr));
-    addresses.extend(state.stored_results.iter_from(0).map(|(_, stored)| stored.result.as_ptr()));
     addresses
 }
 

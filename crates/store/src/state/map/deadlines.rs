@@ -1,4 +1,4 @@
-//! Orders leases, stored results and tokens by their deadlines on one clock.
+//! Orders leases and tokens by their deadlines on one clock.
 
 use super::key::Key;
 use super::relocation::Defragment;

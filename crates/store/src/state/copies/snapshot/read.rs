@@ -25,7 +25,7 @@ use crate::state::journal::Journal;
 use crate::state::leases::{Lease, UnplannedElection};
 use crate::state::map::key::Key;
 use crate::state::map::value::{Revisions, Value, hash, try_unpack};
-use crate::state::stored_results::{StoredResult, StoredResults};
+use crate::state::stored_results::{Loader, StoredResult, StoredResults};
 
 /// Maximum combined size of a key and its value. Both must have fit into one command.
 const PAIR_BYTES_MAX: usize = COMMAND_BYTES_MAX;
@@ -348,7 +348,7 @@ fn read_leases(
 }
 
 fn read_stored_results(input: &mut HashedReader<impl Read>, mode: Mode) -> Result<StoredResults, InvalidSnapshot> {
-    let mut stored_results = StoredResults::default();
+    let mut loader = Loader::default();
     let mut last: Option<Bytes> = None;
     for _ in 0..input.number()? {
         let id = input.bytes()?;
@@ -356,11 +356,11 @@ fn read_stored_results(input: &mut HashedReader<impl Read>, mode: Mode) -> Resul
         let result = input.bytes()?;
         ensure(last.as_ref().is_none_or(|last| id > *last), "its results of idempotent requests are not in order")?;
         if mode == Mode::Load {
-            stored_results.add(&id, StoredResult { command, result, deadline: StoreInstant(deadline_millis) });
+            loader.add(StoredResult { id: &id, command, result: &result, deadline: StoreInstant(deadline_millis) });
         }
         last = Some(id);
     }
-    Ok(stored_results)
+    Ok(loader.finish())
 }
 
 /// A buffered reader that hashes the consumed bytes.

@@ -2,7 +2,6 @@
 
 use std::io;
 
-use bytes::Bytes;
 use raftkv_base::blocking::WriteFn;
 use raftkv_log::StateMachine;
 
@@ -167,7 +166,7 @@ fn copy_does_not_change_under_later_writes() {
 #[test]
 fn unordered_results_or_deletions_are_rejected() {
     let mut state = state(1);
-    state.stored_results.keep(b"later ID", 0, Bytes::new(), StoreInstant(0));
+    state.stored_results.keep(b"later ID", 0, &[], StoreInstant(0));
     let mut data = encode(&state);
     let at = data.windows(8).position(|bytes| bytes == b"later ID").unwrap();
     data[at] = b'a';

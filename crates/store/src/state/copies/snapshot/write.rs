@@ -229,11 +229,12 @@ fn write_leases(writer: &mut BlockWriter<'_>) -> io::Result<()> {
 
 fn write_stored_results(writer: &mut BlockWriter<'_>) -> io::Result<()> {
     writer.encode(|state, block| block.number(state.stored_results.len() as u64))?;
+    let order = writer.copy.with(|state| state.stored_results.id_order())?;
     writer.encode_list(|state, done, block| {
-        block.fill(state.stored_results.iter_from(done), |block, (id, stored)| {
-            block.bytes(id);
+        block.fill(order.iter_from(&state.stored_results, done), |block, stored| {
+            block.bytes(stored.id);
             block.numbers([stored.command, stored.deadline.0]);
-            block.bytes(&stored.result);
+            block.bytes(stored.result);
         })
     })
 }
