@@ -6,13 +6,15 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use raftkv_base::rare_paths::Threshold;
+
 use super::StoredResult;
 use crate::clocks::StoreInstant;
 
 /// A chunk is closed when it has this many results or this many bytes. So a large result is the last
 /// of its chunk, and is never copied again.
 const CHUNK_RESULTS_MAX: u32 = 256;
-const CHUNK_BYTES_MAX: usize = 16 << 10;
+const CHUNK_BYTES_MAX: Threshold = Threshold { normal: 16 << 10, tiny: 100 };
 
 /// The address of a result. Each chunk takes [`CHUNK_RESULTS_MAX`] consecutive positions, even if it
 /// has fewer results.
@@ -71,7 +73,7 @@ impl Queue {
         let open = Arc::make_mut(&mut self.open);
         let position = self.start.plus(self.closed.len() as u32 * CHUNK_RESULTS_MAX + open.headers.len() as u32);
         open.push(stored);
-        if open.headers.len() == CHUNK_RESULTS_MAX as usize || open.bytes.len() >= CHUNK_BYTES_MAX {
+        if open.headers.len() == CHUNK_RESULTS_MAX as usize || open.bytes.len() >= CHUNK_BYTES_MAX.get() {
             // Unlike the original, the clone has no spare capacity.
             let closed = open.clone();
             *open = Chunk::default();
