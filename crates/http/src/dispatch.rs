@@ -264,7 +264,7 @@ fn check_head(
         let reason = format!(
             "the request has more than {HEADERS_MAX} headers, or more than {HEADER_BYTES_MAX} bytes of headers"
         );
-        return Err(ApiError::new(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, reason));
+        return Err(ApiError::rejected(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, reason));
     }
     match client.options.origins.check(headers, uri, check_host && !client.is_tls) {
         // DNS rebinding fails with TLS, because the certificate does not have the page's name.

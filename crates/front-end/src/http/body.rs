@@ -8,9 +8,10 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use http_body_util::BodyExt;
+use hyper::Method;
 use hyper::body::{Body, Frame};
-use hyper::{Method, StatusCode};
 use raftkv_base::WRITE_AGE_MAX;
+use raftkv_json_types::ErrorCode;
 use raftkv_memory_budget::Charge;
 use raftkv_store as store;
 use tokio::time::{Instant, Sleep, sleep_until, timeout};
@@ -211,7 +212,7 @@ fn too_slow(body: &RequestBody) -> ApiError {
     if body.expires_at.is_some_and(|expires_at| expires_at <= Instant::now()) {
         message += &format!("; with an Idempotency-Key, it must arrive within {} s", WRITE_AGE_MAX.as_secs());
     }
-    ApiError::new(StatusCode::REQUEST_TIMEOUT, message).not_applied()
+    ApiError::new(ErrorCode::RequestTimeout, message).not_applied()
 }
 
 fn broken(error: &hyper::Error) -> ApiError {

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use hyper::StatusCode;
 use hyper::header::{HeaderName, HeaderValue};
-use raftkv_json_types::{Problem, StatedOutcome};
+use raftkv_json_types::{ErrorCode, Problem, StatedOutcome};
 use raftkv_store::{
     self as store, ApplyError, AuthError, ChangeFailure, Conflict, Denial, Failed, Header, Lack, Rejection, Session,
 };
@@ -22,17 +22,19 @@ pub static X_ERROR_CODE: HeaderName = HeaderName::from_static("x-error-code");
 
 /// Why a request was not served. Its large fields are boxed, because every handler's result has room
 /// for it.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct ApiError {
+    pub code: ErrorCode,
+    /// Follows from the code, unless that is [`ErrorCode::Rejected`].
     pub status: StatusCode,
-    /// The outcome that the message starts with, if it states one.
-    outcome: Option<StatedOutcome>,
+    /// What became of the request.
+    outcome: StatedOutcome,
+    /// Whether the message starts with the outcome.
+    states_outcome: bool,
     /// What went wrong. It is one line, except for the usage text that is served at `/`.
     reason: Cow<'static, str>,
     /// What to do next. It starts with the punctuation that joins it to the reason.
     advice: String,
-    /// Overrides the error code that the status implies.
-    code: Option<&'static str>,
     /// The value of the `Allow` header.
     pub allow: Option<Box<HeaderValue>>,
     /// Whether the client should try again in a second.
@@ -78,8 +80,28 @@ impl From<Failed<ChangeFailure>> for ApiError {
 }
 
 impl ApiError {
-    pub fn new(status: StatusCode, reason: impl Into<Cow<'static, str>>) -> Self {
-        ApiError { status, reason: reason.into(), ..ApiError::default() }
+    /// Returns an error for a request that has changed nothing. [`ApiError::with_outcome`] and
+    /// [`ApiError::stating`] set another outcome.
+    pub fn new(code: ErrorCode, reason: impl Into<Cow<'static, str>>) -> Self {
+        ApiError {
+            code,
+            status: status(code),
+            outcome: StatedOutcome::NotApplied,
+            states_outcome: false,
+            reason: reason.into(),
+            advice: String::new(),
+            allow: None,
+            retries: false,
+            revision: None,
+            header: None,
+            closes: false,
+            cause: None,
+        }
+    }
+
+    /// Returns an error with a status that has no error code of its own.
+    pub fn rejected(status: StatusCode, reason: impl Into<Cow<'static, str>>) -> Self {
+        ApiError { status, ..ApiError::new(ErrorCode::Rejected, reason) }
     }
 
     /// A precondition failed. `revision` is the key's current revision, if it exists.
@@ -90,7 +112,7 @@ impl ApiError {
             }
             None => "the key does not exist".to_owned(),
         };
-        ApiError { revision, ..ApiError::new(StatusCode::PRECONDITION_FAILED, reason).not_applied() }
+        ApiError { revision, ..ApiError::new(ErrorCode::ConditionFailed, reason).not_applied() }
     }
 
     /// Adds the log index, term and revision at which the request was rejected. `Header` is not an
@@ -121,9 +143,14 @@ impl ApiError {
         }
     }
 
-    /// Starts the message with an outcome.
+    /// Sets the outcome, for a reason that already describes it.
+    pub fn with_outcome(self, outcome: StatedOutcome) -> Self {
+        ApiError { outcome, ..self }
+    }
+
+    /// Sets the outcome, and starts the message with it.
     pub fn stating(self, outcome: StatedOutcome) -> Self {
-        ApiError { outcome: Some(outcome), ..self }
+        ApiError { outcome, states_outcome: true, ..self }
     }
 
     /// Starts the message with "not applied".
@@ -139,14 +166,13 @@ impl ApiError {
 
     /// Returns the outcome, the reason and the advice as one text.
     pub fn message(&self) -> String {
-        match self.outcome {
-            Some(outcome) => format!("{outcome}: {}{}", self.reason, self.advice),
-            None => format!("{}{}", self.reason, self.advice),
-        }
+        let text = self.text();
+        if self.states_outcome { format!("{}: {text}", self.outcome) } else { text }
     }
 
-    pub fn with_code(self, code: &'static str) -> Self {
-        ApiError { code: Some(code), ..self }
+    /// Returns the message without the outcome.
+    fn text(&self) -> String {
+        format!("{}{}", self.reason, self.advice)
     }
 
     /// Returns the service's own outcome, if this error comes from the service.
@@ -154,64 +180,36 @@ impl ApiError {
         self.cause.as_ref().map(|cause| cause.error.outcome())
     }
 
-    /// Returns the machine-readable error code.
-    pub fn code(&self) -> &'static str {
-        if let Some(code) = self.code {
-            return code;
-        }
-        match self.status {
-            StatusCode::BAD_REQUEST => "invalid_request",
-            StatusCode::UNAUTHORIZED => "unauthenticated",
-            StatusCode::FORBIDDEN => "forbidden",
-            StatusCode::NOT_FOUND => "not_found",
-            StatusCode::METHOD_NOT_ALLOWED => "method_not_allowed",
-            StatusCode::REQUEST_TIMEOUT => "request_timeout",
-            StatusCode::CONFLICT => "conflict",
-            StatusCode::GONE => "compacted",
-            StatusCode::PRECONDITION_FAILED => "condition_failed",
-            StatusCode::PAYLOAD_TOO_LARGE => "too_large",
-            StatusCode::URI_TOO_LONG => "key_too_long",
-            StatusCode::UNPROCESSABLE_ENTITY => "idempotency_key_reused",
-            StatusCode::TOO_MANY_REQUESTS => "too_many_requests",
-            StatusCode::SERVICE_UNAVAILABLE => "unavailable",
-            StatusCode::GATEWAY_TIMEOUT => "outcome_unknown",
-            StatusCode::INSUFFICIENT_STORAGE => "storage_full",
-            _ => "rejected",
-        }
-    }
-
     pub fn bad_request(reason: impl Into<Cow<'static, str>>) -> Self {
-        ApiError::new(StatusCode::BAD_REQUEST, reason)
+        ApiError::new(ErrorCode::InvalidRequest, reason)
     }
 
     pub fn too_large(reason: &str) -> Self {
-        ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, reason.to_owned()).not_applied()
+        ApiError::new(ErrorCode::TooLarge, reason.to_owned()).not_applied()
     }
 
     /// The path does not exist under `/v1`.
     pub fn no_path() -> Self {
-        ApiError::new(StatusCode::NOT_FOUND, "there is no such path; /v1/openapi.json lists all paths")
-            .with_code("unknown_path")
+        ApiError::new(ErrorCode::UnknownPath, "there is no such path; /v1/openapi.json lists all paths")
     }
 
     /// The path does not support the method. `allow` lists the supported methods.
     pub fn method(allow: &str) -> Self {
         let reason = format!("this path supports only {allow}");
         let allow = HeaderValue::from_str(allow).expect("the names of methods are a header value");
-        ApiError { allow: Some(Box::new(allow)), ..ApiError::new(StatusCode::METHOD_NOT_ALLOWED, reason) }
+        ApiError { allow: Some(Box::new(allow)), ..ApiError::new(ErrorCode::MethodNotAllowed, reason) }
     }
 
     pub fn connection_rejected(why: raftkv_net::ConnectionRejection) -> Self {
         match why {
             raftkv_net::ConnectionRejection::TooManyConnections => {
-                ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "too many connections")
+                ApiError::new(ErrorCode::Unavailable, "too many connections")
                     .not_applied()
                     .advise("; try again")
                     .retry()
             }
             raftkv_net::ConnectionRejection::NeedsTls => {
-                ApiError::bad_request("this port requires TLS; use https:// instead of http://")
-                    .with_code("tls_required")
+                ApiError::new(ErrorCode::TlsRequired, "this port requires TLS; use https:// instead of http://")
             }
         }
     }
@@ -220,7 +218,7 @@ impl ApiError {
     /// connection, which closes it, so the client never sees this error.
     pub fn evicted() -> Self {
         ApiError::new(
-            StatusCode::GATEWAY_TIMEOUT,
+            ErrorCode::OutcomeUnknown,
             "the response exceeds the memory available for clients (--client-memory-bytes)",
         )
         .stating(StatedOutcome::Unknown)
@@ -272,26 +270,27 @@ impl ApiError {
             ChangeFailure::Invalid(why) => ApiError::bad_request(why.to_string()).not_applied(),
             ChangeFailure::Conflict(conflict) => {
                 let advice = if matches!(conflict, Conflict::Separated(_)) { SEPARATED_HINT } else { "" };
-                ApiError::new(StatusCode::CONFLICT, conflict.to_string()).not_applied().advise(advice)
+                ApiError::new(ErrorCode::Conflict, conflict.to_string()).not_applied().advise(advice)
             }
             ChangeFailure::Rejected(rejection) => ApiError::of(rejection.into()),
             ChangeFailure::Unknown => {
                 let reason = "the change was proposed but timed out, and may still take effect";
-                ApiError::new(StatusCode::GATEWAY_TIMEOUT, reason).stating(StatedOutcome::Unknown)
+                ApiError::new(ErrorCode::OutcomeUnknown, reason).stating(StatedOutcome::Unknown)
             }
         };
         ApiError { header: failed.header.map(Box::new), ..error }
     }
 
     fn of(Failed { error, header, lack }: Failed) -> Self {
-        let status = status(error);
+        let code = code(error);
+        let stated = error.stated_outcome();
         ApiError {
-            outcome: error.stated_outcome(),
-            code: (error == store::Error::AnotherCluster).then_some("another_cluster"),
-            retries: matches!(status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS),
+            outcome: stated.unwrap_or(StatedOutcome::NotApplied),
+            states_outcome: stated.is_some(),
+            retries: is_temporary(code),
             header: header.map(Box::new),
             cause: Some(Box::new(Cause { error, lack, follows_method: false })),
-            ..ApiError::new(status, error.reason())
+            ..ApiError::new(code, error.reason())
         }
     }
 
@@ -304,16 +303,15 @@ impl ApiError {
     /// anything, and `is_idempotent` whether it has an `Idempotency-Key`.
     pub fn problem(&self, writes: bool, is_idempotent: bool) -> String {
         let status = self.status;
-        let is_unknown = status == StatusCode::GATEWAY_TIMEOUT;
-        let is_temporary = matches!(status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS);
+        let is_unknown = self.outcome == StatedOutcome::Unknown;
         let is_safe_to_repeat = is_idempotent || !writes;
         let outcome = if is_unknown { "unknown" } else { "not_applied" };
         let problem = Problem {
-            code: self.code().to_owned(),
+            code: self.code.as_str().to_owned(),
             detail: self.message(),
-            reason: self.outcome.map(|_| format!("{}{}", self.reason, self.advice)),
+            reason: self.states_outcome.then(|| self.text()),
             outcome: writes.then(|| outcome.to_owned()),
-            retryable: is_temporary || (is_unknown && is_safe_to_repeat),
+            retryable: is_temporary(self.code) || (is_unknown && is_safe_to_repeat),
             status: status.as_u16(),
             title: status.canonical_reason().unwrap_or_default().to_owned(),
             r#type: "about:blank".to_owned(),
@@ -333,7 +331,7 @@ impl ApiError {
              Cache-Control: no-store\r\nConnection: close\r\nContent-Length: {}\r\nX-Error-Code: {}\r\n",
             self.status,
             body.len(),
-            self.code()
+            self.code.as_str()
         );
         if self.retries {
             raw += "Retry-After: 1\r\n";
@@ -353,41 +351,70 @@ fn write_hint(rejection: Rejection) -> &'static str {
     }
 }
 
-fn status(error: store::Error) -> StatusCode {
+/// Returns whether the same request may succeed later.
+fn is_temporary(code: ErrorCode) -> bool {
+    matches!(code, ErrorCode::Unavailable | ErrorCode::TooManyRequests)
+}
+
+fn status(code: ErrorCode) -> StatusCode {
+    match code {
+        ErrorCode::InvalidRequest | ErrorCode::TlsRequired | ErrorCode::Rejected => StatusCode::BAD_REQUEST,
+        ErrorCode::Unauthenticated => StatusCode::UNAUTHORIZED,
+        ErrorCode::Forbidden => StatusCode::FORBIDDEN,
+        ErrorCode::NotFound | ErrorCode::UnknownPath => StatusCode::NOT_FOUND,
+        ErrorCode::MethodNotAllowed => StatusCode::METHOD_NOT_ALLOWED,
+        ErrorCode::RequestTimeout => StatusCode::REQUEST_TIMEOUT,
+        ErrorCode::Conflict | ErrorCode::Locked | ErrorCode::UndoBlocked | ErrorCode::HistoryTooSmall => {
+            StatusCode::CONFLICT
+        }
+        ErrorCode::Compacted | ErrorCode::AnotherCluster => StatusCode::GONE,
+        ErrorCode::ConditionFailed => StatusCode::PRECONDITION_FAILED,
+        ErrorCode::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+        ErrorCode::KeyTooLong => StatusCode::URI_TOO_LONG,
+        ErrorCode::IdempotencyKeyReused => StatusCode::UNPROCESSABLE_ENTITY,
+        ErrorCode::TooManyRequests => StatusCode::TOO_MANY_REQUESTS,
+        ErrorCode::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+        ErrorCode::OutcomeUnknown | ErrorCode::UndoIncomplete => StatusCode::GATEWAY_TIMEOUT,
+        ErrorCode::StorageFull => StatusCode::INSUFFICIENT_STORAGE,
+    }
+}
+
+fn code(error: store::Error) -> ErrorCode {
     match error {
         store::Error::EmptyKey
         | store::Error::EmptyRange
         | store::Error::InvalidName
-        | store::Error::InvalidPassword { .. } => StatusCode::BAD_REQUEST,
-        store::Error::TooManyLogins => StatusCode::TOO_MANY_REQUESTS,
-        store::Error::KeyTooLong { .. } => StatusCode::URI_TOO_LONG,
+        | store::Error::InvalidPassword { .. } => ErrorCode::InvalidRequest,
+        store::Error::TooManyLogins => ErrorCode::TooManyRequests,
+        store::Error::KeyTooLong { .. } => ErrorCode::KeyTooLong,
         store::Error::ValueTooLarge { .. }
         | store::Error::TxnTooLarge
         | store::Error::OverBudget { .. }
-        | store::Error::DeletionTooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
-        store::Error::AnotherCluster | store::Error::BeforeHistory(_) => StatusCode::GONE,
-        store::Error::FutureTime { .. } => StatusCode::BAD_REQUEST,
+        | store::Error::DeletionTooLarge { .. } => ErrorCode::TooLarge,
+        store::Error::AnotherCluster => ErrorCode::AnotherCluster,
+        store::Error::BeforeHistory(_) => ErrorCode::Compacted,
+        store::Error::FutureTime { .. } => ErrorCode::InvalidRequest,
         store::Error::Apply(rejection) => match rejection {
-            ApplyError::LeaseNotFound(_) | ApplyError::KeyNotFound => StatusCode::NOT_FOUND,
-            ApplyError::LeaseExists(_) | ApplyError::NotANumber | ApplyError::Overflow => StatusCode::CONFLICT,
+            ApplyError::LeaseNotFound(_) | ApplyError::KeyNotFound => ErrorCode::NotFound,
+            ApplyError::LeaseExists(_) | ApplyError::NotANumber | ApplyError::Overflow => ErrorCode::Conflict,
             ApplyError::ValueTooLarge
             | ApplyError::ResultTooLarge
             | ApplyError::TooManyBytes { .. }
-            | ApplyError::TooManyKeys { .. } => StatusCode::PAYLOAD_TOO_LARGE,
-            ApplyError::Compacted { .. } => StatusCode::GONE,
-            ApplyError::NoSpace => StatusCode::INSUFFICIENT_STORAGE,
-            ApplyError::FutureRevision { .. } => StatusCode::BAD_REQUEST,
-            ApplyError::Denied(Denial::Forbidden | Denial::UnknownUser) => StatusCode::FORBIDDEN,
+            | ApplyError::TooManyKeys { .. } => ErrorCode::TooLarge,
+            ApplyError::Compacted { .. } => ErrorCode::Compacted,
+            ApplyError::NoSpace => ErrorCode::StorageFull,
+            ApplyError::FutureRevision { .. } => ErrorCode::InvalidRequest,
+            ApplyError::Denied(Denial::Forbidden | Denial::UnknownUser) => ErrorCode::Forbidden,
             ApplyError::Denied(Denial::NoCredentials | Denial::InvalidCredentials | Denial::NoCertificate) => {
-                StatusCode::UNAUTHORIZED
+                ErrorCode::Unauthenticated
             }
             ApplyError::Auth(
                 AuthError::UserNotFound
                 | AuthError::RoleNotFound
                 | AuthError::RoleNotGranted
                 | AuthError::PermissionNotGranted,
-            ) => StatusCode::NOT_FOUND,
-            ApplyError::Auth(AuthError::TooManyTokens) => StatusCode::TOO_MANY_REQUESTS,
+            ) => ErrorCode::NotFound,
+            ApplyError::Auth(AuthError::TooManyTokens) => ErrorCode::TooManyRequests,
             ApplyError::Auth(
                 AuthError::UserExists
                 | AuthError::RoleExists
@@ -395,15 +422,13 @@ fn status(error: store::Error) -> StatusCode {
                 | AuthError::NoRootRole
                 | AuthError::RootRequired
                 | AuthError::NotEnabled,
-            ) => StatusCode::CONFLICT,
-            ApplyError::OtherCommand => StatusCode::UNPROCESSABLE_ENTITY,
-            ApplyError::TooManyResults | ApplyError::TooManyLargeResults => StatusCode::SERVICE_UNAVAILABLE,
+            ) => ErrorCode::Conflict,
+            ApplyError::OtherCommand => ErrorCode::IdempotencyKeyReused,
+            ApplyError::TooManyResults | ApplyError::TooManyLargeResults => ErrorCode::Unavailable,
         },
-        store::Error::NotApplied(Rejection::DiskFull { .. }) | store::Error::StoreFull => {
-            StatusCode::INSUFFICIENT_STORAGE
-        }
-        store::Error::NotApplied(_) => StatusCode::SERVICE_UNAVAILABLE,
-        store::Error::Unknown => StatusCode::GATEWAY_TIMEOUT,
+        store::Error::NotApplied(Rejection::DiskFull { .. }) | store::Error::StoreFull => ErrorCode::StorageFull,
+        store::Error::NotApplied(_) => ErrorCode::Unavailable,
+        store::Error::Unknown => ErrorCode::OutcomeUnknown,
     }
 }
 

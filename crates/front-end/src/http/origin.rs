@@ -20,6 +20,7 @@ use hyper::http::uri::Authority;
 use hyper::{HeaderMap, StatusCode, Uri};
 use raftkv_base::message::quote;
 use raftkv_cluster::{Address, Scheme};
+use raftkv_json_types::ErrorCode;
 
 use super::error::{ApiError, quoted};
 
@@ -81,11 +82,12 @@ pub enum OriginError {
 
 impl From<OriginError> for ApiError {
     fn from(error: OriginError) -> Self {
-        let status = match error {
-            OriginError::ForeignPage(_) | OriginError::UnnamedPage => StatusCode::FORBIDDEN,
-            OriginError::UnknownHost(_) => StatusCode::MISDIRECTED_REQUEST,
+        let reason = error.to_string();
+        let rejection = match error {
+            OriginError::ForeignPage(_) | OriginError::UnnamedPage => ApiError::new(ErrorCode::Forbidden, reason),
+            OriginError::UnknownHost(_) => ApiError::rejected(StatusCode::MISDIRECTED_REQUEST, reason),
         };
-        ApiError::new(status, error.to_string()).not_applied()
+        rejection.not_applied()
     }
 }
 

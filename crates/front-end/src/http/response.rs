@@ -173,7 +173,7 @@ impl ResponseBuilder {
     }
 
     fn reject(self, rejection: &ApiError, kind: HeaderValue, content: String) -> HttpResponse {
-        let mut builder = self.with(X_ERROR_CODE.clone(), HeaderValue::from_static(rejection.code()));
+        let mut builder = self.with(X_ERROR_CODE.clone(), HeaderValue::from_static(rejection.code.as_str()));
         if let Some(allow) = rejection.allow.as_deref() {
             builder = builder.with(header::ALLOW, allow.clone());
         }

@@ -116,7 +116,7 @@ fn respond(
         let (may_stay_unread, response) = if request.method() == Method::CONNECT {
             // hyper buffers the body of a CONNECT outside the memory budget, so the request is
             // rejected before anything can make it wait.
-            let rejection = ApiError::new(StatusCode::NOT_IMPLEMENTED, "this server is not a proxy");
+            let rejection = ApiError::rejected(StatusCode::NOT_IMPLEMENTED, "this server is not a proxy");
             (false, ResponseBuilder::new(request.into_parts().0.headers).rejection(&rejection))
         } else if is_grpc {
             let method = etcd::Method::of_grpc(request.uri().path());
@@ -227,7 +227,7 @@ fn rejection_response(why: ConnectionRejection, headers: HeaderMap) -> HttpRespo
     let rejection = ApiError::connection_rejected(why);
     // A gRPC client does not show the body of an HTTP error.
     if why == ConnectionRejection::NeedsTls && grpc::is_grpc(&headers) {
-        let code = HeaderValue::from_static(rejection.code());
+        let code = HeaderValue::from_static(rejection.code.as_str());
         let mut response = Status::failed_precondition(rejection.message()).into_http();
         response.headers_mut().insert(&X_ERROR_CODE, code);
         return response;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use hyper::StatusCode;
 use raftkv_front_end::http::error::{ApiError, PROBLEM};
 use raftkv_front_end::http::response::RECONNECT;
+use raftkv_json_types::ErrorCode;
 use raftkv_net::{Connection, ConnectionRejection, Listener, Port, PortLimits, Protocol, Tls};
 use raftkv_store::command::ROOT;
 use tokio::sync::watch;
@@ -107,7 +107,7 @@ fn unavailable(request: &str, wait_reason: Option<String>) -> String {
         Some(reason) => format!("this member is waiting to start: {reason}"),
         None => WAITING.to_owned(),
     };
-    let error = ApiError::new(StatusCode::SERVICE_UNAVAILABLE, message).not_applied().retry();
+    let error = ApiError::new(ErrorCode::Unavailable, message).not_applied().retry();
     match request.split_once(' ') {
         Some((method, target)) if target.starts_with(v1::PREFIX) || request.contains(PROBLEM) => {
             let writes = !matches!(method, "GET" | "HEAD");

@@ -148,8 +148,12 @@ impl Headers {
 
     fn refusal(&self, name: &str, why: &str) -> ApiError {
         let outcome = if self.is_read { StatedOutcome::NotRead } else { StatedOutcome::NotApplied };
-        let status = if name == "expect" { StatusCode::EXPECTATION_FAILED } else { StatusCode::BAD_REQUEST };
-        ApiError::new(status, format!("the header {name} is {why}")).stating(outcome)
+        let reason = format!("the header {name} is {why}");
+        let error = match name {
+            "expect" => ApiError::rejected(StatusCode::EXPECTATION_FAILED, reason),
+            _ => ApiError::bad_request(reason),
+        };
+        error.stating(outcome)
     }
 }
 

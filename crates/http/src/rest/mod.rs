@@ -38,6 +38,7 @@ use raftkv_front_end::http::error::ApiError;
 use raftkv_front_end::http::request_body::RequestBody;
 use raftkv_front_end::http::response::{EVENTS, HttpResponse, RECONNECT, ResponseBuilder};
 use raftkv_front_end::metrics::Operation;
+use raftkv_json_types::ErrorCode;
 use raftkv_store::{Caller, Error, Rejection, Requirement, duration};
 use tokio::time::timeout;
 
@@ -168,7 +169,7 @@ fn reject(
     // A browser's `EventSource` would never reconnect after a 503.
     let is_event_source = endpoint.operation == Operation::Watch
         && headers.accept.as_ref().is_some_and(|accept| accept == "text/event-stream");
-    if is_event_source && error.status == StatusCode::SERVICE_UNAVAILABLE {
+    if is_event_source && error.code == ErrorCode::Unavailable {
         let content = ResponseContent::Whole(EVENTS, RECONNECT.into());
         return endpoint.format.success(api, Success::new(StatusCode::OK, api.service.position(), content), builder);
     }
@@ -185,7 +186,7 @@ pub(super) async fn respond_at_metrics_port(api: &Api, request: Parts) -> HttpRe
         (Handler::Public(_), _) => Err(ApiError::method(ops::ALLOW)),
         _ => {
             let reason = "this port serves only /metrics, /health, /livez, /readyz and /version; use the client port";
-            Err(ApiError::new(StatusCode::NOT_FOUND, reason))
+            Err(ApiError::new(ErrorCode::NotFound, reason))
         }
     };
     let builder = ResponseBuilder::new(request.headers);

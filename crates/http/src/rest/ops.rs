@@ -6,7 +6,7 @@ use hyper::{Method, StatusCode, Uri};
 use raftkv_front_end::Api;
 use raftkv_front_end::http::error::ApiError;
 use raftkv_front_end::http::response::{JSON, TEXT};
-use raftkv_json_types::{Health, Status, Versions};
+use raftkv_json_types::{ErrorCode, Health, Status, Versions};
 use serde::Serialize;
 use tokio::time::timeout;
 
@@ -45,11 +45,11 @@ impl PublicEndpoint {
 /// Returns the error for a reserved path that has no endpoint for the method.
 pub fn reserved(request: &ApiRequest<'_>) -> ApiError {
     match *request.method {
-        Method::PUT => ApiError::new(StatusCode::CONFLICT, format!("these paths are reserved: {RESERVED}"))
+        Method::PUT => ApiError::new(ErrorCode::Conflict, format!("these paths are reserved: {RESERVED}"))
             .not_applied()
             .advise("; choose another key"),
         Method::GET | Method::HEAD | Method::OPTIONS => {
-            ApiError::new(StatusCode::NOT_FOUND, "this path is reserved; the keys are under /v1/kv/")
+            ApiError::new(ErrorCode::NotFound, "this path is reserved; the keys are under /v1/kv/")
         }
         _ => ApiError::method(ALLOW),
     }
@@ -122,5 +122,5 @@ fn json(body: &impl Serialize) -> String {
 }
 
 fn unavailable(reason: String) -> ApiError {
-    ApiError::new(StatusCode::SERVICE_UNAVAILABLE, reason).retry()
+    ApiError::new(ErrorCode::Unavailable, reason).retry()
 }

@@ -10,11 +10,12 @@
 //! Each response carries the index and term of the write, or of the state that was read. `ETag` is
 //! the revision of the key's last write.
 
-use hyper::{Method, StatusCode, Uri};
+use hyper::{Method, Uri};
 use raftkv_base::message::quote;
 use raftkv_front_end::http::body;
 use raftkv_front_end::http::error::ApiError;
 use raftkv_front_end::http::response::{BYTES, TEXT};
+use raftkv_json_types::ErrorCode;
 use raftkv_store::{self as store, ClusterChange, LeaseOption, Member, Revisioned, Session};
 
 use super::request::ApiRequest;
@@ -38,7 +39,7 @@ pub async fn get(request: &mut ApiRequest<'_>) -> HandlerResult {
     let consistency = request.parameters.consistency().map_err(|error| suggest_v1(request.uri, error))?;
     let Revisioned { header, value } = request.kv.get(&key, None, consistency).await?;
     // This is raftexample's text for a missing key.
-    let found = value.ok_or_else(|| ApiError::new(StatusCode::NOT_FOUND, "Failed to GET").header(header))?;
+    let found = value.ok_or_else(|| ApiError::new(ErrorCode::NotFound, "Failed to GET").header(header))?;
     // raftexample also guesses HTML, which would run as a page of the console's origin. A client
     // that has cached the value needs no media type, so the value is not scanned for it.
     let is_text = !request.headers.has_etag(found.revisions.modify) && str::from_utf8(&found.value).is_ok();
@@ -84,7 +85,7 @@ pub async fn change_member(request: &mut ApiRequest<'_>) -> HandlerResult {
              PUT /v1/members/{id} to move this one",
             existing.urls[0]
         );
-        return Err(ApiError::new(StatusCode::CONFLICT, reason).not_applied());
+        return Err(ApiError::new(ErrorCode::Conflict, reason).not_applied());
     }
     Ok(Success::done(membership.reconfigure(change).await?.header))
 }
@@ -122,5 +123,5 @@ async fn reject_if_key(kv: Session<'_>, id: &[u8]) -> Result<(), ApiError> {
         "/{id} could mean a key or a member; use /v1/kv/{id} for the key, or /v1/members/{id} for the \
          member"
     );
-    Err(ApiError::new(StatusCode::CONFLICT, reason).not_applied())
+    Err(ApiError::new(ErrorCode::Conflict, reason).not_applied())
 }

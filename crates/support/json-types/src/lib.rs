@@ -46,7 +46,7 @@ pub use self::field::{Borrowed, Field, FieldBytes, FieldError};
 pub use self::history::{Change, HistoryPage, KeyVersion, OldestMoment};
 pub use self::keys::{DeleteResult, Directory, DirectoryEntry, Group, ListEntry, Page, Preview};
 pub use self::leases::{Lease, LeaseList, LeaseTtl, LeasedKey, ListedLock, Lock, LockList};
-pub use self::problem::{Problem, StatedOutcome};
+pub use self::problem::{ErrorCode, Problem, StatedOutcome};
 pub use self::range::Range;
 pub use self::status::{Hashes, Health, MemoryStatus, SettingStatus, Status, Versions};
 pub use self::txn::{Compare, Keys, Op, OpAdd, OpAppend, OpPut, OpResult, PrevValue, Relation, Txn, TxnResult};

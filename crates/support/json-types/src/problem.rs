@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Problem {
     /// Identifies the error. Later versions may add codes.
-    #[cfg_attr(feature = "schema", schemars(extend("x-extensible-enum" = CODES)))]
+    #[cfg_attr(feature = "schema", schemars(extend("x-extensible-enum" = <ErrorCode as strum::VariantNames>::VARIANTS)))]
     pub code: String,
     /// What has failed, and what to do.
     pub detail: String,
@@ -51,30 +51,64 @@ impl fmt::Display for StatedOutcome {
     }
 }
 
-#[cfg(feature = "schema")]
-const CODES: &[&str] = &[
-    "invalid_request",
-    "unauthenticated",
-    "forbidden",
-    "not_found",
-    "unknown_path",
-    "method_not_allowed",
-    "request_timeout",
-    "conflict",
-    "locked",
-    "compacted",
-    "another_cluster",
-    "condition_failed",
-    "too_large",
-    "key_too_long",
-    "idempotency_key_reused",
-    "too_many_requests",
-    "unavailable",
-    "outcome_unknown",
-    "storage_full",
-    "undo_blocked",
-    "undo_incomplete",
-    "history_too_small",
-    "tls_required",
-    "rejected",
-];
+/// The error codes of this version. A [`Problem`] carries its code as a string, because a later
+/// version may send others.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::EnumString, strum::IntoStaticStr, strum::VariantNames)]
+#[strum(serialize_all = "snake_case")]
+pub enum ErrorCode {
+    /// The request is malformed, or has an invalid parameter.
+    InvalidRequest,
+    /// The credentials are missing or wrong.
+    Unauthenticated,
+    /// The user or the web page lacks a permission.
+    Forbidden,
+    /// The key, lease, member, user or role does not exist.
+    NotFound,
+    /// This version has no such endpoint.
+    UnknownPath,
+    /// The path does not support the method.
+    MethodNotAllowed,
+    /// The body has arrived too slowly.
+    RequestTimeout,
+    /// The current state does not permit the request.
+    Conflict,
+    /// Another client holds the lock.
+    Locked,
+    /// The history no longer has the revision or the time.
+    Compacted,
+    /// The revision belongs to another cluster.
+    AnotherCluster,
+    /// The condition does not hold.
+    ConditionFailed,
+    /// The request or its result exceeds a limit.
+    TooLarge,
+    /// The key exceeds its limit.
+    KeyTooLong,
+    /// Another request has used the idempotency key.
+    IdempotencyKeyReused,
+    /// There are too many logins or tokens.
+    TooManyRequests,
+    /// The member cannot serve the request now.
+    Unavailable,
+    /// The write may have been applied, or may still be.
+    OutcomeUnknown,
+    /// The store or a disk is full.
+    StorageFull,
+    /// A key cannot be undone.
+    UndoBlocked,
+    /// The undo has stopped after it began to write.
+    UndoIncomplete,
+    /// The undo would push its revision out of the history.
+    HistoryTooSmall,
+    /// The port requires TLS.
+    TlsRequired,
+    /// Only the HTTP status identifies the error.
+    Rejected,
+}
+
+impl ErrorCode {
+    /// Returns the code as a response has it, such as `not_found`.
+    pub fn as_str(self) -> &'static str {
+        self.into()
+    }
+}

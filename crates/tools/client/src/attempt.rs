@@ -10,6 +10,7 @@ use hyper::header::{AUTHORIZATION, HeaderValue};
 use hyper::{HeaderMap, Method};
 use hyper_util::client::legacy;
 use hyper_util::client::legacy::connect::{CaptureConnection, capture_connection};
+use raftkv_json_types::ErrorCode;
 use raftkv_tls::HandshakeFailure;
 use tokio::time::timeout;
 
@@ -146,7 +147,7 @@ impl Client {
 
         let body = read_body(request, body).await?;
         let code = error_code(&head.headers);
-        if code == Some("unknown_path") {
+        if code == Some(ErrorCode::UnknownPath.as_str()) {
             // During a rolling upgrade, another member may know the request.
             let why = format!("{endpoint} does not support this request; upgrade that member");
             return Err(AttemptFailure::Unsupported(request.not_sent(Reason::new(why, code))));

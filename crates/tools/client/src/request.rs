@@ -7,7 +7,7 @@ use bytes::Bytes;
 use hyper::header::{ETAG, HeaderName, HeaderValue};
 use hyper::{HeaderMap, Method, StatusCode};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
-use raftkv_json_types::{Problem, Range, StatedOutcome};
+use raftkv_json_types::{ErrorCode, Problem, Range, StatedOutcome};
 use raftkv_tls::HandshakeFailure;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -170,24 +170,25 @@ pub(crate) fn to_error(request: &ClientRequest, status: StatusCode, code: Option
         Err(_) => Reason::new(String::from_utf8_lossy(body).trim(), code),
     };
 
+    let known = code.and_then(|code| code.parse().ok());
     // A 5xx without an error code comes from a proxy, perhaps after the member applied the write.
-    let may_be_applied = request.writes && matches!(code, None | Some("outcome_unknown"));
+    let may_be_applied = request.writes && (code.is_none() || known == Some(ErrorCode::OutcomeUnknown));
     match status {
         // Replace the server's message. It only advises `https://`, but the client also needs the
         // CA.
-        StatusCode::BAD_REQUEST if code == Some("tls_required") => {
+        StatusCode::BAD_REQUEST if known == Some(ErrorCode::TlsRequired) => {
             Error::Handshake(HandshakeFailure::TlsRequired, Reason::new("this port requires TLS", code))
         }
         StatusCode::UNAUTHORIZED => Error::Unauthenticated(why),
         StatusCode::FORBIDDEN => Error::Forbidden(why),
-        StatusCode::NOT_FOUND if code == Some("not_found") => Error::NotFound(why),
+        StatusCode::NOT_FOUND if known == Some(ErrorCode::NotFound) => Error::NotFound(why),
         StatusCode::NOT_FOUND => Error::Rejected(Reason::new(
             "this is not a client port of raftkv (unknown path); check that the endpoint is a client URL, not a peer \
              URL from --cluster",
             code,
         )),
-        StatusCode::CONFLICT if code == Some("locked") => Error::Condition(why),
-        StatusCode::GONE if code == Some("compacted") => Error::Compacted(why),
+        StatusCode::CONFLICT if known == Some(ErrorCode::Locked) => Error::Condition(why),
+        StatusCode::GONE if known == Some(ErrorCode::Compacted) => Error::Compacted(why),
         StatusCode::PRECONDITION_FAILED => Error::Condition(why),
         _ if status.is_server_error() && may_be_applied => Error::Unknown(why),
         // A retry may succeed.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use raftkv_json_types::{Event, Range, WatchError, WatchMark, WatchMessage};
+use raftkv_json_types::{ErrorCode, Event, Range, WatchError, WatchMark, WatchMessage};
 
 use crate::error::{Error, Reason};
 use crate::event_source::{EventSource, WatchStart};
@@ -144,7 +144,7 @@ impl Watch {
             WatchMessage::Progress(_) => Ok(self.pending.take()),
             WatchMessage::Error(WatchError { code, detail }) => {
                 let why = Reason::new(detail, Some(&code));
-                Err(if code == "compacted" { Error::Compacted(why) } else { Error::Rejected(why) })
+                Err(if code == ErrorCode::Compacted.as_str() { Error::Compacted(why) } else { Error::Rejected(why) })
             }
         }
     }

@@ -4,7 +4,7 @@ use hyper::StatusCode;
 use raftkv_front_end::http::body;
 use raftkv_front_end::http::error::ApiError;
 use raftkv_front_end::http::response::BYTES;
-use raftkv_json_types::DeleteResult;
+use raftkv_json_types::{DeleteResult, ErrorCode};
 use raftkv_store::{Block, Consistency, Header, KeyRange, LeaseOption, Op, OpResult, Revisioned, Session};
 
 use super::{ApiRequest, HandlerResult, ResponseContent, Success};
@@ -70,7 +70,7 @@ pub async fn delete(request: &ApiRequest<'_>) -> HandlerResult {
 }
 
 fn missing(header: Header) -> ApiError {
-    ApiError::new(StatusCode::NOT_FOUND, "the key does not exist").header(header)
+    ApiError::new(ErrorCode::NotFound, "the key does not exist").header(header)
 }
 
 pub async fn add(request: &mut ApiRequest<'_>) -> HandlerResult {
@@ -122,7 +122,7 @@ async fn undo_source(request: &ApiRequest<'_>, keys: &KeyRange<'static>) -> Resu
     } else if (request.client.options.has_backups)() {
         Ok("backups")
     } else {
-        Err(ApiError::new(StatusCode::PRECONDITION_FAILED, IRREVERSIBLE).not_applied().header(holds.header))
+        Err(ApiError::new(ErrorCode::ConditionFailed, IRREVERSIBLE).not_applied().header(holds.header))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use hyper::StatusCode;
 use raftkv_front_end::http::error::ApiError;
-use raftkv_json_types::{Lease, LeaseList, LeaseTtl, LeasedKey};
+use raftkv_json_types::{ErrorCode, Lease, LeaseList, LeaseTtl, LeasedKey};
 use raftkv_store::{LeaseStatus, Revisioned};
 
 use super::fields::borrow;
@@ -28,7 +28,7 @@ pub async fn get(request: &mut ApiRequest<'_>) -> HandlerResult {
     let id = lease_id(request)?;
     let ttl_only = request.parameters.flag("ttl_only")?;
     let Revisioned { header, value: lease } = request.kv.lease(id, !ttl_only).await?;
-    let missing = || ApiError::new(StatusCode::NOT_FOUND, format!("there is no lease {id}")).header(header);
+    let missing = || ApiError::new(ErrorCode::NotFound, format!("there is no lease {id}")).header(header);
     let LeaseStatus { ttl_millis, left_millis, owner, keys, .. } = lease.ok_or_else(missing)?;
     let keys = keys.iter().map(|key| LeasedKey { key: borrow(key) }).collect();
     let lease = Lease { lease: id, left_ms: left_millis, ttl_ms: ttl_millis, owner, keys };

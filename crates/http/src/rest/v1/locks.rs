@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use hyper::StatusCode;
 use raftkv_front_end::http::error::ApiError;
-use raftkv_json_types::{Borrowed, Lock};
+use raftkv_json_types::{Borrowed, ErrorCode, Lock};
 use raftkv_store::{LockKey, Revisioned};
 
 use super::fields::borrow;
@@ -13,7 +12,7 @@ use super::{ApiRequest, HandlerResult, Success};
 pub async fn holder(request: &ApiRequest<'_>) -> HandlerResult {
     let name = &request.key()?;
     let Revisioned { header, value } = request.kv.holder(name).await?;
-    let holder = value.ok_or_else(|| ApiError::new(StatusCode::NOT_FOUND, "the lock is free").header(header))?;
+    let holder = value.ok_or_else(|| ApiError::new(ErrorCode::NotFound, "the lock is free").header(header))?;
     let revisions = holder.found.revisions;
     let held = LockKey { key: holder.key, create_revision: revisions.create, lease: revisions.lease };
     Success::large_json(header, &describe(&held, &holder.found.value), request.client)
@@ -56,7 +55,7 @@ pub async fn acquire(request: &mut ApiRequest<'_>) -> HandlerResult {
     } else {
         "; repeat the request to keep waiting, or send DELETE to leave the lock's queue"
     };
-    Err(ApiError::new(StatusCode::CONFLICT, cause + advice).with_code("locked").header(header))
+    Err(ApiError::new(ErrorCode::Locked, cause + advice).header(header))
 }
 
 pub async fn release(request: &mut ApiRequest<'_>) -> HandlerResult {

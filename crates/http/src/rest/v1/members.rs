@@ -8,7 +8,7 @@ use raftkv_front_end::http::client::ConnectedClient;
 use raftkv_front_end::http::error::ApiError;
 use raftkv_front_end::http::request_body::RequestBody;
 use raftkv_front_end::monitor;
-use raftkv_json_types::{self as json, AddedMember, MemberList, PositionList};
+use raftkv_json_types::{self as json, AddedMember, ErrorCode, MemberList, PositionList};
 use raftkv_store::{
     ChangeFailure, ClusterChange, Conflict, JoinRequest, ListedMember, Member, MemberId, PeerUrl, Profile, Revisioned,
     URLS_MAX,
@@ -88,7 +88,7 @@ pub async fn get(request: &mut ApiRequest<'_>) -> HandlerResult {
     let id = id_in_path(request)?;
     let Revisioned { header, value: members } = members(request).await?;
     let Some(member) = members.iter().find(|member| member.status.id == id) else {
-        return Err(ApiError::new(StatusCode::NOT_FOUND, format!("there is no member {id}")).header(header));
+        return Err(ApiError::new(ErrorCode::NotFound, format!("there is no member {id}")).header(header));
     };
     Ok(Success::json(header, &describe(member, request.client.is_tls)))
 }
@@ -107,7 +107,7 @@ pub async fn put(request: &mut ApiRequest<'_>) -> HandlerResult {
     match changed {
         Ok(done) => Ok(Success::done(done.header)),
         Err(failed) if must_exist && matches!(failed.error, ChangeFailure::Conflict(Conflict::NoMember(_))) => {
-            Err(ApiError::new(StatusCode::PRECONDITION_FAILED, format!("there is no member {id}")))
+            Err(ApiError::new(ErrorCode::ConditionFailed, format!("there is no member {id}")))
         }
         Err(failure) => Err(failure.into()),
     }

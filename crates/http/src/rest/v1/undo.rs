@@ -5,12 +5,11 @@ use std::collections::BTreeSet;
 use async_stream::stream;
 use bytes::Bytes;
 use futures_util::Stream;
-use hyper::StatusCode;
 use raftkv_base::text::decode_body;
 use raftkv_front_end::http::body;
 use raftkv_front_end::http::error::ApiError;
 use raftkv_front_end::http::response::{ResponseBody, StreamAborted};
-use raftkv_json_types::{StatedOutcome, UndoBody, UndoLine};
+use raftkv_json_types::{ErrorCode, StatedOutcome, UndoBody, UndoLine};
 use raftkv_memory_budget::Charge;
 use raftkv_store::undo::{Leased, Policy, Reason};
 use raftkv_store::{Error, KeyRange, Repeat, RunningUndo, Undo, UndoError};
@@ -103,32 +102,32 @@ fn lines(mut running: RunningUndo, revision: u64) -> impl Stream<Item = Result<B
 }
 
 fn explain(error: UndoError, revision: u64) -> ApiError {
-    let rejected = |status, advice: &str| ApiError::new(status, error.to_string()).not_applied().advise(advice);
+    let rejected = |code, advice: &str| ApiError::new(code, error.to_string()).not_applied().advise(advice);
     match &error {
-        UndoError::NoKeys => rejected(StatusCode::NOT_FOUND, "; see /v1/history"),
+        UndoError::NoKeys => rejected(ErrorCode::NotFound, "; see /v1/history"),
         UndoError::Blocked(blocked) => {
             let advice = String::from_iter(blocked.keys().map(|reason| match reason {
                 Reason::Changed => "; exclude_changed=true leaves out the changed keys",
                 Reason::Leased | Reason::LeaseEnded => "; exclude_leased=true leaves out the keys with a lease",
                 Reason::Unknown | Reason::TooLarge | Reason::Forbidden => "",
             }));
-            rejected(StatusCode::CONFLICT, &format!("{advice}; dry_run=true names the keys")).with_code("undo_blocked")
+            rejected(ErrorCode::UndoBlocked, &format!("{advice}; dry_run=true names the keys"))
         }
         UndoError::HistoryTooSmall => {
             let advice = format!("; run `raftkv undo {revision}`, which saves the revision to a file first");
-            rejected(StatusCode::CONFLICT, &advice).with_code("history_too_small")
+            rejected(ErrorCode::HistoryTooSmall, &advice)
         }
-        UndoError::UnusedExclusion => rejected(StatusCode::BAD_REQUEST, "; dry_run=true names the keys"),
-        UndoError::Conflict => rejected(StatusCode::CONFLICT, "; exclude_changed=true leaves out such keys"),
+        UndoError::UnusedExclusion => rejected(ErrorCode::InvalidRequest, "; dry_run=true names the keys"),
+        UndoError::Conflict => rejected(ErrorCode::Conflict, "; exclude_changed=true leaves out such keys"),
         UndoError::Store(failed) if failed.error == Error::Unknown => {
-            ApiError::new(StatusCode::GATEWAY_TIMEOUT, failed.error.reason())
+            ApiError::new(ErrorCode::OutcomeUnknown, failed.error.reason())
                 .stating(StatedOutcome::Unknown)
                 .advise(&repeat_advice(Repeat::Possible, revision))
         }
         UndoError::Store(failed) => failed.clone().into(),
-        UndoError::Incomplete { repeat, .. } => ApiError::new(StatusCode::GATEWAY_TIMEOUT, error.to_string())
-            .advise(&repeat_advice(*repeat, revision))
-            .with_code("undo_incomplete"),
+        UndoError::Incomplete { repeat, .. } => ApiError::new(ErrorCode::UndoIncomplete, error.to_string())
+            .with_outcome(StatedOutcome::Unknown)
+            .advise(&repeat_advice(*repeat, revision)),
     }
 }
 

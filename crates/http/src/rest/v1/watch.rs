@@ -21,7 +21,7 @@ use raftkv_front_end::Period;
 use raftkv_front_end::http::client::ConnectedClient;
 use raftkv_front_end::http::error::ApiError;
 use raftkv_front_end::http::response::{EVENTS, JSON, RECONNECT, ResponseBody};
-use raftkv_json_types::{WatchError, WatchMark, WatchMessage};
+use raftkv_json_types::{ErrorCode, WatchError, WatchMark, WatchMessage};
 use raftkv_store::{
     self as store, ApplyError, ClusterId, Consistency, Header, KeyRange, ListParts, Query, Rejection, Revisioned,
     WatchPosition, Watcher,
@@ -325,10 +325,10 @@ async fn wait(stream: &mut EventStream, progress: &mut Interval) -> Wakeup {
 /// Returns the last text of a stream that has failed.
 fn encode_error(error: store::Error) -> Bytes {
     let error = ApiError::read_failed(error);
-    if error.status == StatusCode::SERVICE_UNAVAILABLE {
+    if error.code == ErrorCode::Unavailable {
         return RECONNECT.into();
     }
-    let message = WatchMessage::Error(WatchError { code: error.code().to_owned(), detail: error.message() });
+    let message = WatchMessage::Error(WatchError { code: error.code.as_str().to_owned(), detail: error.message() });
     let mut text = Vec::new();
     write_message(&mut text, None, &message);
     text.into()
