@@ -1,4 +1,4 @@
-//! Checks that members still understand and send the JSON of versions 0.7 and 0.8.
+//! Checks that members still understand and send the JSON of version 0.8.
 
 use raftkv_channels::{ChangeFailure, ClusterChange, Conflict, LeaderPriority, Rejection};
 use raftkv_cluster::discovery::Report;

@@ -17,18 +17,12 @@ pub struct HistoryPage<B: FieldBytes = Vec<u8>> {
     /// The size of the largest value that the member accepts.
     pub value_bytes_max: usize,
     /// The most conditions, and the most operations, that the member accepts in a transaction.
-    #[serde(default = "older_txn_ops_max")]
     pub txn_ops_max: usize,
     /// The changes of this page.
     pub changes: Vec<Change<B>>,
     /// Where the next page starts. Absent on the last page.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cursor: Option<String>,
-}
-
-/// Returns the limit of the members that do not report one.
-fn older_txn_ops_max() -> usize {
-    128
 }
 
 /// The oldest moment that the history has.
