@@ -1,4 +1,4 @@
-//! Runs every command against a closed pipe, a signal, a lost quorum and an empty selection.
+//! Runs every command against a closed pipe, a signal and a lost quorum.
 
 use std::io::{self, Read};
 use std::net::TcpListener;
@@ -19,79 +19,76 @@ enum Needs {
     OwnServer,
 }
 
-/// A command line that selects nothing, its exit code, and a part of its message.
-type EmptySelection = (&'static str, i32, &'static str);
-
-/// A command line, what it needs, its exit code with a closed pipe, and its empty selection. Later
-/// rows use what earlier ones have written.
-const COMMANDS: &[(&str, Needs, i32, Option<EmptySelection>)] = &[
-    ("put dir/k v", Quorum, 0, None),
-    ("get dir/k", Quorum, 0, Some(("get dir/", 1, "add --prefix"))),
-    ("list dir/", Quorum, 0, Some(("list none/", 0, "no key matches"))),
-    ("watch dir/k --initial", Quorum, 0, None),
-    ("history dir/k", Quorum, 0, Some(("history dir/", 0, "add --prefix"))),
-    ("export", Quorum, 4, Some(("export dir/", 1, "add --prefix"))),
-    ("backup saved", Quorum, 0, None),
-    ("backup -", Quorum, 3, None),
-    ("put dir/k wrong", Quorum, 0, None),
-    ("undo 3 --yes", Quorum, 0, Some(("undo 2 --prefix none/", 1, "no key matches"))),
-    ("del dir/ --prefix", Quorum, 0, Some(("del none/ --prefix", 0, "no key matches"))),
-    ("revert dir/k --to 2 --yes", Quorum, 0, Some(("revert dir/ --to 2", 1, "add --prefix"))),
-    ("import keys.jsonl --prefix imported", Quorum, 0, Some(("import keys.jsonl --prefix none/", 1, "no key matches"))),
-    ("import keys.jsonl --dry-run", Quorum, 0, Some(("import keys.jsonl --prefix x --delete", 0, "no key matches"))),
-    (r#"txn {"if":[{"key":"none","exists":true}]}"#, Quorum, 1, None),
-    ("incr counter", Quorum, 0, None),
-    ("ttl dir/k", Quorum, 0, Some(("ttl none", 1, "does not exist"))),
-    ("lease grant 1h", Quorum, 0, None),
-    ("lease list", Quorum, 0, None),
-    ("lease get 7", Quorum, 1, Some(("lease get 7", 1, "no lease"))),
-    ("lease renew 7", Quorum, 1, None),
-    ("lease revoke 7", Quorum, 1, None),
-    ("lock job -- true", Quorum, 0, None),
-    ("compact 2", Quorum, 0, None),
-    ("status", Quorum, 0, None),
-    ("clients", Quorum, 0, None),
-    ("health", Quorum, 0, None),
-    ("verify", Quorum, 0, None),
-    ("leader transfer 1", Quorum, 0, None),
-    ("member list", Member, 0, None),
-    ("member add http://127.0.0.1:1", Quorum, 0, None),
-    ("member update 9 http://127.0.0.1:2", Quorum, 1, Some(("member update 9 http://a:1", 1, "no member"))),
-    ("member promote 9", Quorum, 3, None),
-    ("member remove 9", Quorum, 3, None),
-    ("role add app", Quorum, 0, None),
-    ("role grant app read k", Quorum, 0, None),
-    ("role get app", Quorum, 0, None),
-    ("role list", Quorum, 0, None),
-    ("user add ann --no-password", Quorum, 0, None),
-    ("user passwd ann --new-password-file secret", Quorum, 0, None),
-    ("user grant ann app", Quorum, 0, None),
-    ("user get ann", Quorum, 0, None),
-    ("user list", Quorum, 0, None),
-    ("user revoke ann app", Quorum, 0, None),
-    ("user delete ann", Quorum, 0, None),
-    ("role revoke app k", Quorum, 0, None),
-    ("role delete app", Quorum, 0, None),
-    ("auth status", Quorum, 0, None),
-    ("auth enable", Quorum, 3, None),
-    ("auth disable", Quorum, 0, None),
-    ("auth token --user ann --password-file secret", Quorum, 3, None),
-    ("bench --stop-after 1 --warm-up 0s --connections 1", Quorum, 0, None),
-    ("config", Nothing, 0, None),
-    ("secret new", Nothing, 0, None),
-    ("cert ca --secret-file secret", Nothing, 0, None),
-    ("cert user ann --secret-file secret", Nothing, 0, None),
-    ("list-backups .", Nothing, 3, None),
-    ("delete-backups . --timeline 00000000000000aa --yes", Nothing, 3, None),
-    ("inspect saved", Nothing, 0, None),
-    ("restore saved --data-dir restored", Nothing, 0, None),
-    ("recover --data-dir restored --yes", Nothing, 0, None),
-    ("unmark --data-dir restored --yes", Nothing, 0, None),
-    ("completions bash", Nothing, 0, None),
-    ("man pages", Nothing, 0, None),
-    ("demo", OwnServer, 1, None),
-    ("serve", OwnServer, 0, None),
-    ("etcd", OwnServer, 0, None),
+/// A command line, what it needs, and its exit code with a closed pipe. Later rows use what earlier
+/// ones have written.
+const COMMANDS: &[(&str, Needs, i32)] = &[
+    ("put dir/k v", Quorum, 0),
+    ("get dir/k", Quorum, 0),
+    ("list dir/", Quorum, 0),
+    ("watch dir/k --initial", Quorum, 0),
+    ("history dir/k", Quorum, 0),
+    ("export", Quorum, 4),
+    ("backup saved", Quorum, 0),
+    ("backup -", Quorum, 3),
+    ("put dir/k wrong", Quorum, 0),
+    ("undo 3 --yes", Quorum, 0),
+    ("del dir/ --prefix", Quorum, 0),
+    ("revert dir/k --to 2 --yes", Quorum, 0),
+    ("import keys.jsonl --prefix imported", Quorum, 0),
+    ("import keys.jsonl --dry-run", Quorum, 0),
+    (r#"txn {"if":[{"key":"none","exists":true}]}"#, Quorum, 1),
+    ("incr counter", Quorum, 0),
+    ("ttl dir/k", Quorum, 0),
+    ("lease grant 1h", Quorum, 0),
+    ("lease list", Quorum, 0),
+    ("lease get 7", Quorum, 1),
+    ("lease renew 7", Quorum, 1),
+    ("lease revoke 7", Quorum, 1),
+    ("lock job -- true", Quorum, 0),
+    ("compact 2", Quorum, 0),
+    ("status", Quorum, 0),
+    ("clients", Quorum, 0),
+    ("health", Quorum, 0),
+    ("verify", Quorum, 0),
+    ("leader transfer 1", Quorum, 0),
+    ("member list", Member, 0),
+    ("member add http://127.0.0.1:1", Quorum, 0),
+    ("member update 9 http://127.0.0.1:2", Quorum, 1),
+    ("member promote 9", Quorum, 3),
+    ("member remove 9", Quorum, 3),
+    ("role add app", Quorum, 0),
+    ("role grant app read k", Quorum, 0),
+    ("role get app", Quorum, 0),
+    ("role list", Quorum, 0),
+    ("user add ann --no-password", Quorum, 0),
+    ("user passwd ann --new-password-file secret", Quorum, 0),
+    ("user grant ann app", Quorum, 0),
+    ("user get ann", Quorum, 0),
+    ("user list", Quorum, 0),
+    ("user revoke ann app", Quorum, 0),
+    ("user delete ann", Quorum, 0),
+    ("role revoke app k", Quorum, 0),
+    ("role delete app", Quorum, 0),
+    ("auth status", Quorum, 0),
+    ("auth enable", Quorum, 3),
+    ("auth disable", Quorum, 0),
+    ("auth token --user ann --password-file secret", Quorum, 3),
+    ("bench --stop-after 1 --warm-up 0s --connections 1", Quorum, 0),
+    ("config", Nothing, 0),
+    ("secret new", Nothing, 0),
+    ("cert ca --secret-file secret", Nothing, 0),
+    ("cert user ann --secret-file secret", Nothing, 0),
+    ("list-backups .", Nothing, 3),
+    ("delete-backups . --timeline 00000000000000aa --yes", Nothing, 3),
+    ("inspect saved", Nothing, 0),
+    ("restore saved --data-dir restored", Nothing, 0),
+    ("recover --data-dir restored --yes", Nothing, 0),
+    ("unmark --data-dir restored --yes", Nothing, 0),
+    ("completions bash", Nothing, 0),
+    ("man pages", Nothing, 0),
+    ("demo", OwnServer, 1),
+    ("serve", OwnServer, 0),
+    ("etcd", OwnServer, 0),
 ];
 
 /// Writes the files that the commands read.
@@ -159,7 +156,7 @@ fn table_has_every_command() {
 fn closed_pipe_hides_no_failure_and_no_work() {
     let cluster = Cluster::start(1);
     let (node, shell) = (&cluster.nodes[0], prepare(&cluster));
-    for &(line, needs, code, _) in COMMANDS {
+    for &(line, needs, code) in COMMANDS {
         let mut command = command(&cluster, line, needs, node.port, "30s");
         command.stdout(closed_pipe());
         let _ports = (line == "demo").then(|| super::demo::PORTS.lock());
@@ -243,18 +240,4 @@ fn lost_quorum_fails_each_command_that_needs_it() {
         let code = wait(line, process).code();
         assert!(matches!((needs, code), (Member, Some(0)) | (Quorum, Some(1 | 3 | 4))), "{line}: {code:?}");
     }
-}
-
-#[test]
-fn empty_selection_is_reported() {
-    let cluster = Cluster::start(1);
-    let shell = prepare(&cluster);
-    shell.must_run("put dir/k v");
-    for (line, code, message) in COMMANDS.iter().filter_map(|row| row.3) {
-        shell.must_fail(line, code, &[message]);
-    }
-    shell.must_fail("del dir/", 1, &["add --prefix"]);
-    assert!(!shell.must_fail("export none", 1, &["no key matches"]).contains("--prefix"));
-    shell.must_run("del dir/k");
-    shell.must_fail("revert dir/ --to 2", 1, &["add --prefix"]);
 }

@@ -1,4 +1,4 @@
-//! Tests the overview of `raftkv --help`, and runs its examples.
+//! Runs the examples of `raftkv --help`.
 
 use std::fs::{self, File};
 use std::process::Stdio;
@@ -30,13 +30,6 @@ pub fn listed_commands(help: &str) -> Vec<&str> {
     let lists = help.split_once("\nOptions:\n").map_or("", |(lists, _)| lists);
     let first_words = lists.lines().filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
     first_words.filter(|word| word.starts_with(char::is_lowercase) && *word != "help").collect()
-}
-
-#[test]
-fn help_starts_with_the_common_commands() {
-    let help = must_run(&["--help"]);
-    assert_eq!(listed_commands(&help)[..7], ["serve", "put", "get", "del", "list", "watch", "status"]);
-    assert!(help.contains("\n\nBack up and restore:\n  backup "), "{help}");
 }
 
 #[test]

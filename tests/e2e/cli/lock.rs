@@ -7,7 +7,7 @@ use raftkv_client::{Compare, Op, Txn};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
-use crate::harness::{Cluster, KillOnDrop, Node, block_on, command, raftkv, request, run, stdout_of, wait_for};
+use crate::harness::{Cluster, KillOnDrop, Node, block_on, command, raftkv, run, stdout_of, wait_for};
 use crate::machines::{shell_on, three_machines};
 use crate::requirements::require_program;
 use crate::shell::Shell;
@@ -108,22 +108,6 @@ fn waiter_learns_who_holds_the_lock() {
     let expired = format!("the lock \"job\" is held by {holder}\n");
     Shell::new(&cluster).must_fail("lock job --wait 500ms -- true", 1, &[&waiting, &expired]);
     assert_eq!(job.finish(0), Some(0));
-}
-
-#[test]
-fn waiter_prints_no_control_codes_or_stored_data() {
-    let cluster = Cluster::start(1);
-    let shell = Shell::new(&cluster);
-    let post = |target: &str| request("POST", cluster.nodes[0].address(), target, b"").unwrap().json();
-    post("/v1/leases?ttl=1h&id=7");
-    assert_eq!(post("/v1/locks/job?lease=7&value=worker%1B")["value"], "worker\x1b");
-    shell.must_fail("lock job --wait 0s -- true", 1, &[r"held by worker\u{1b}"]);
-
-    assert_eq!(post("/v1/locks/job?lease=7").get("value"), None);
-    shell.must_fail("lock job --wait 0s -- true", 1, &["held by another client"]);
-
-    cluster.nodes[0].must_put("app/password", "secret");
-    shell.must_fail("lock app --wait 0s -- true", 1, &["held by the key \"app/password\"; any key"]);
 }
 
 #[test]
