@@ -12,8 +12,9 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::harness::{Cluster, KillOnDrop, raftkv, wait_for};
 
 #[test]
-fn plain_status_prints_its_notes_to_stderr() {
+fn only_plain_status_prints_details_to_stderr() {
     let cluster = Cluster::start(1);
+    assert_eq!(Shell::new(&cluster).run("status").2, "");
     let (_, _, notes) = Shell::new(&cluster).run("status -o plain");
     assert!(!notes.is_empty() && notes.lines().all(|line| line.starts_with("note: ")), "{notes}");
 }

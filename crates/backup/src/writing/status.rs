@@ -331,16 +331,15 @@ impl BackupStatus {
     /// the member that has this status.
     pub(crate) fn problems(&self, id: MemberId) -> Vec<ClusterProblem> {
         let StatusRecord { error, verify_error, gaps, other_timelines, .. } = &self.record;
+        let inspect = format!("run `raftkv inspect {}` on that member", raftkv_base::message::quote(&self.to));
         let mut problems = Vec::new();
         if let Some(FailedAttempt { member, message, .. }) = error {
             let cause = format!("backups are failing on member {member}: {message}");
-            let action =
-                "run `raftkv inspect` with the --backup-to URL on that member, to check its access to the backups";
+            let action = format!("{inspect}, to check its access to the backups");
             problems.push(ProblemKind::BackupFailing.problem(Some(*member), cause, action));
         } else if let Some(FailedAttempt { member, message, .. }) = verify_error {
             let cause = format!("member {member} cannot read the backups to verify them: {message}");
-            let action = "run `raftkv inspect` with the --backup-to URL on that member to check its access, and wait \
-                          for its next attempt";
+            let action = format!("{inspect} to check its access, and wait for its next attempt");
             problems.push(ProblemKind::BackupFailing.problem(Some(*member), cause, action));
         }
         if let Some(gap) = gaps.last().filter(|gap| gap.is_open()) {

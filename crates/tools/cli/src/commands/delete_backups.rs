@@ -17,7 +17,7 @@ A timeline is the series of backups from one cluster. This command asks for conf
 scheduled and manual backups, except for files that another timeline needs. If it fails, run it again.
 
 It refuses to delete the timeline of a running cluster. It cannot detect a cluster that has no leader or cannot reach
-the backups, so first check that `raftkv status` shows a different timeline.
+the backups, so first check that `raftkv status -o plain` shows a different timeline.
 
 Examples:
   raftkv list-backups s3://backups/prod

@@ -1,7 +1,7 @@
 //! `raftkv status`.
 //!
 //! It prints the server's verdict and the members to stdout, and judges nothing itself. `notes`
-//! collects the details for stderr, and `wrap` fits the text into a terminal.
+//! collects the notes for stderr, and `wrap` fits the text into a terminal.
 
 mod notes;
 mod wrap;
@@ -33,14 +33,15 @@ const COLUMNS: &[&str] = &["id", "name", "role", "health", "term", "applied", "v
 ///
 /// The output says whether the cluster accepts writes, and how many more failures it tolerates.
 /// Each problem comes with its cause and the next step. The output also says why requests may be
-/// slow, and which peer ports are blocked. One endpoint is enough, and it needs no quorum.
+/// slow. One endpoint is enough, and it needs no quorum.
 ///
 /// Exits with 1 if the cluster has a problem, if an endpoint does not respond, or if the endpoints
 /// belong to different clusters. Without --timeout, it waits only 2s for a frozen member.
 ///
-/// On stderr, it reports why an endpoint waits to start, each endpoint's memory breakdown, how far back
-/// the history goes, what the backups can restore, and the cluster-wide settings. It also lists corruption
-/// that was repaired in the last day, each endpoint's leftover data files, and members that are not upgraded yet.
+/// Notes on stderr name what else needs attention, such as repaired corruption or an unfinished
+/// upgrade. With `-o plain` or `-o json`, they also give the details: each endpoint's memory use, how
+/// far back the history goes, what the backups can restore, the cluster-wide settings, and blocked
+/// peer ports.
 #[derive(Debug, Args)]
 pub struct ShowStatus {
     #[arg(skip)]
@@ -107,7 +108,10 @@ impl ClientCommand for ShowStatus {
                 }
                 print_verdict(&response.status, &verdict, out)?;
             }
-            notes.extend(notes::collect(&statuses));
+            notes.extend(notes::needing_attention(&statuses));
+            if out.output() != OutputFormat::Table {
+                notes.extend(notes::details(&statuses, &response.verdict));
+            }
         }
 
         out.flush()?;
@@ -190,17 +194,6 @@ fn print_verdict(status: &Status, verdict: &Verdict, out: &mut Printer) -> Resul
     }
     if let Some(parts) = &verdict.slow_parts {
         out.line(&format!("\n{}", fit(&format!("Requests may be slow: {parts}."))))?;
-    }
-    for member in &verdict.members {
-        for peer in &member.reverse_peers {
-            let note = format!(
-                "Member {} could not connect to the peer port of member {peer}, so it uses connections that member \
-                 {peer} opens. Check the firewall and the peer URL of member {peer}. This note also stays after a \
-                 repair or a past partition, and then needs no action.",
-                member.id
-            );
-            out.line(&format!("\n{}", fit(&note)))?;
-        }
     }
 
     let cluster = status.node.cluster_id.as_deref().unwrap_or("without an ID");

@@ -1,34 +1,49 @@
-//! The details that `raftkv status` prints to stderr. None of them is a problem.
+//! The notes that `raftkv status` prints to stderr. None of them is a problem.
 //!
 //! A *finding* is corruption that a member has found. A *shared setting*, such as the quota, has one
 //! value for the cluster, which follows from the flags of all voters.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raftkv_backup::{BackupStatus, StatusRecord};
+use raftkv_backup::BackupStatus;
 use raftkv_base::counted;
+use raftkv_base::message::quote;
 use raftkv_client::{Finding, SettingStatus, Status};
+use raftkv_diagnosis::Verdict;
 use raftkv_store::moment::Time;
 
 use crate::source::backup_status;
 
-/// Returns the notes about the `/status` of these members of one cluster.
-pub fn collect(statuses: &[&Status]) -> Vec<String> {
+/// Returns what an operator should act on, from the `/status` of these members of one cluster.
+pub fn needing_attention(statuses: &[&Status]) -> Vec<String> {
     let mut notes = Vec::new();
-    if let Some(status) = newest(statuses.iter().copied()) {
-        notes.extend(settings(status));
-        notes.extend(history(status));
-    }
+    notes.extend(newest(statuses.iter().copied()).into_iter().flat_map(unsettled_settings));
     notes.extend(upgrade(statuses));
-    notes.extend(statuses.iter().filter_map(|status| memory(status)));
+    notes.extend(statuses.iter().filter(|status| lacks_memory(status)).filter_map(|status| memory(status)));
     notes.extend(repaired_findings(statuses));
     notes.extend(statuses.iter().flat_map(|status| set_aside(status)));
-    if let Some(status) = newest(statuses.iter().copied().filter(|status| status.backup.is_some())) {
-        match backup_status(status) {
-            Ok(Some(backup)) => notes.extend(backup_target(&backup).into_iter().chain(backups(&backup.record))),
-            Ok(None) => {}
-            Err(error) => notes.push(error.to_string()),
-        }
+    match newest_with_backups(statuses).map(backup_status) {
+        Some(Ok(Some(backup))) => notes.extend(backup_damage(&backup)),
+        Some(Err(error)) => notes.push(error.to_string()),
+        Some(Ok(None)) | None => {}
+    }
+    notes
+}
+
+/// Returns the facts that a healthy cluster has too.
+pub fn details(statuses: &[&Status], verdict: &Verdict) -> Vec<String> {
+    let mut notes = Vec::new();
+    if let Some(status) = newest(statuses.iter().copied()) {
+        let values = Vec::from_iter(status.settings.iter().map(SettingStatus::describe)).join(", ");
+        notes.push(format!("settings in effect: {values}"));
+        notes.extend(history(status));
+    }
+    notes.extend(statuses.iter().filter(|status| !lacks_memory(status)).filter_map(|status| memory(status)));
+    notes.extend(blocked_ports(verdict));
+    // `needing_attention` reports an error.
+    if let Some(Ok(Some(backup))) = newest_with_backups(statuses).map(backup_status) {
+        notes.extend(backup_target(&backup));
+        notes.extend(backup_coverage(&backup));
     }
     notes
 }
@@ -38,12 +53,14 @@ fn newest<'a>(statuses: impl Iterator<Item = &'a Status>) -> Option<&'a Status> 
     statuses.max_by_key(|status| status.applied)
 }
 
-/// Describes the shared settings, and the members that hold them back.
-fn settings(status: &Status) -> Vec<String> {
+fn newest_with_backups<'a>(statuses: &[&'a Status]) -> Option<&'a Status> {
+    newest(statuses.iter().copied().filter(|status| status.backup.is_some()))
+}
+
+/// Names the members that hold the shared settings back.
+fn unsettled_settings(status: &Status) -> Vec<String> {
     let settings = &status.settings;
-    let values = Vec::from_iter(settings.iter().map(SettingStatus::describe)).join(", ");
-    let mut notes = vec![format!("settings in effect: {values}")];
-    notes.extend(settings.iter().filter_map(SettingStatus::describe_disagreement));
+    let mut notes = Vec::from_iter(settings.iter().filter_map(SettingStatus::describe_disagreement));
     for id in BTreeSet::from_iter(settings.iter().flat_map(|setting| &setting.waits_for)) {
         notes.push(format!(
             "the settings of member {id} are unknown until it starts; meanwhile, old backups are not deleted and \
@@ -80,6 +97,10 @@ fn command_format(status: &Status) -> Option<u32> {
     Some(own.profile.command_format)
 }
 
+fn lacks_memory(status: &Status) -> bool {
+    status.memory.is_some_and(|memory| memory.is_nearly_exhausted)
+}
+
 /// Returns a breakdown of a member's memory use. Embedded members do not report it.
 fn memory(status: &Status) -> Option<String> {
     const MIB: u64 = 1 << 20;
@@ -93,6 +114,21 @@ fn memory(status: &Status) -> Option<String> {
         others => format!("; other processes and in-memory files use {others} MiB"),
     };
     Some(format!("member {} uses {used} of {limit} MiB of memory: {parts}{others}", status.node.id))
+}
+
+/// Names the peer ports that a member could not dial. The verdict still lists them after a repair.
+fn blocked_ports(verdict: &Verdict) -> Vec<String> {
+    let mut notes = Vec::new();
+    for member in &verdict.members {
+        for peer in &member.reverse_peers {
+            notes.push(format!(
+                "member {} could not connect to the peer port of member {peer}, so it uses connections that member \
+                 {peer} opens; unless a partition has caused this, check the firewall and the peer URL of member {peer}",
+                member.id
+            ));
+        }
+    }
+    notes
 }
 
 fn repaired_findings(statuses: &[&Status]) -> Vec<String> {
@@ -127,20 +163,28 @@ fn backup_target(backup: &BackupStatus) -> Option<String> {
     let encryption = if is_encrypted { "encrypted" } else { "not encrypted" };
     Some(format!(
         "backups go to {target}, {encryption}; `raftkv list-backups {}` shows them under the ID {}",
-        raftkv_base::message::quote(target),
+        quote(target),
         backup.timeline?
     ))
 }
 
-/// Describes what the backups can restore.
-fn backups(record: &StatusRecord) -> Vec<String> {
-    let mut notes = Vec::from_iter(record.spans().iter().map(|span| format!("backups are {span}")));
-    notes.extend(record.gaps.iter().filter(|gap| !gap.is_open()).map(|gap| format!("the backups have a {gap}")));
+/// Describes the past gaps and the damaged files of the backups.
+fn backup_damage(backup: &BackupStatus) -> Vec<String> {
+    let record = &backup.record;
+    let past_gaps = record.gaps.iter().filter(|gap| !gap.is_open());
+    let mut notes = Vec::from_iter(past_gaps.map(|gap| format!("the backups have a {gap}")));
     notes.extend(record.damaged.iter().map(ToString::to_string));
     if record.damaged_files > record.damaged.iter().map(|damaged| damaged.files).sum() {
         let files = counted(record.damaged_files, "damaged file");
-        notes.push(format!("the backups have {files}; `raftkv inspect` lists them"));
+        notes.push(format!("the backups have {files}; `raftkv inspect {}` lists them", quote(&backup.to)));
     }
+    notes
+}
+
+/// Describes what the backups can restore.
+fn backup_coverage(backup: &BackupStatus) -> Vec<String> {
+    let record = &backup.record;
+    let mut notes = Vec::from_iter(record.spans().iter().map(|span| format!("backups are {span}")));
     if let Some(checked) = record.checked {
         let verified =
             record.verified.map(|time| format!("; their contents were verified as of {time}")).unwrap_or_default();
@@ -149,7 +193,8 @@ fn backups(record: &StatusRecord) -> Vec<String> {
     if record.unverifiable_files > 0 {
         let files = record.unverifiable_files;
         notes.push(format!(
-            "encrypted files without a checksum: {files}; only `raftkv inspect --identity` verifies them"
+            "encrypted files without a checksum: {files}; only `raftkv inspect {} --identity FILE` verifies them",
+            quote(&backup.to)
         ));
     }
     notes.extend(record.other_timelines.iter().filter(|other| !other.is_live).map(ToString::to_string));
