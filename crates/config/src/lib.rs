@@ -88,16 +88,16 @@ pub struct Config {
 
     /// This member's position in --cluster, from 1 [default: found by host name or address]
     ///
-    /// A new cluster waits for all members of the list. With --id, and with all peer URLs on
-    /// loopback, a majority is enough.
+    /// You usually need it only for several members on one machine. A new cluster of such members, with
+    /// all peer URLs on loopback, starts once a majority is up. Any other waits for all of them.
     #[arg(long, protective(), value_name = "ID", value_parser = value(id), help_heading = "Membership")]
     pub id: Option<MemberId>,
 
     /// Peer URLs of the members. Use the same list on all of them
     ///
-    /// Separate multiple URLs of one member with +. A member with an empty data directory joins
-    /// the cluster of the others, or bootstraps a new one if they are empty, too. A member with
-    /// data takes the membership from its directory.
+    /// The members reach each other at these URLs. The list matters at a member's first start, when
+    /// it joins the others or forms a new cluster with them. After that, the member remembers its
+    /// peers. Separate multiple URLs of one member with +.
     #[arg(long, list(","), value_name = "URL,URL", default_value = CLUSTER_DEFAULT, value_parser = value(members))]
     #[arg(protective(), help_heading = "Membership")]
     pub cluster: InitialMemberList,
@@ -242,11 +242,10 @@ pub struct Config {
     pub quota_bytes: Option<u64>,
 
     /// Size limit for the history of changes, which serves watches and historical reads [default:
-    /// 64MiB]
+    /// 64MiB, or a quarter of --quota-bytes if that is less]
     ///
-    /// The default is a quarter of --quota-bytes if that is less. If the voters have different
-    /// values, the largest applies. It cannot exceed a sixth of any voter's memory above 64MiB.
-    /// The history may always grow to 32MiB, or to an eighth of the live data if that is more.
+    /// Raise it on all members to let `undo` and watches reach further back. Their memory caps it,
+    /// and the history may always grow to 32MiB. `raftkv status -o plain` shows the limit in effect.
     #[arg(long, value_name = "BYTES", value_parser = bytes(ranges::HISTORY_BYTES), help_heading = "Storage")]
     pub history_bytes: Option<u64>,
 
