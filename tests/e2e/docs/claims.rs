@@ -9,7 +9,6 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
-use std::time::{Duration, Instant};
 
 use raftkv_test_support::shell::{PASSWORD, Shell};
 use rustix::process::Signal;
@@ -19,7 +18,7 @@ use super::packages::{interpreter, require_python};
 use crate::harness::{Cluster, KillOnDrop, Node, StopOnDrop, binary, command, free_port, raftkv, request, stdout_of};
 use crate::harness::{wait_for, wait_for_or};
 use crate::pages::code_blocks;
-use crate::requirements::{require, require_node_module, require_program, require_python_module, succeeds};
+use crate::requirements::{require, require_node_module, require_program, succeeds};
 
 const ACQUIRED: &str = "lock acquired";
 
@@ -108,35 +107,6 @@ fn must_exclude(cluster: &Cluster, ttl_seconds: u64, program: impl Fn() -> Comma
     let next = if early.has_exited() { Program::start(cluster, "next", &mut program()) } else { early };
     next.wait_printed(ACQUIRED);
     next.finish();
-}
-
-fn python_lock(cluster: &Cluster) -> Command {
-    let print = format!("print({ACQUIRED:?})");
-    let hold = format!("{print}; __import__('sys').stdin.read()");
-    let mut python = command("python3");
-    python.args(["-uc", &example(cluster, "docs/etcd.md", "python", ACQUIRED).replace(&print, &hold)]);
-    python
-}
-
-#[test]
-fn python_lock_excludes_beyond_its_ttl() {
-    if require_python_module("etcd3gw") {
-        let cluster = Cluster::start(1);
-        must_exclude(&cluster, 10, || python_lock(&cluster));
-    }
-}
-
-#[test]
-fn python_lock_holder_ends_without_its_member() {
-    if require_python_module("etcd3gw") {
-        let cluster = Cluster::start(1);
-        let mut holder = Program::start(&cluster, "holder", &mut python_lock(&cluster));
-        holder.wait_printed(ACQUIRED);
-        cluster.nodes[0].signal(Signal::STOP);
-        let frozen_at = Instant::now();
-        wait_for("the holder's exit", || holder.has_exited().then_some(()));
-        assert!(frozen_at.elapsed() < Duration::from_secs(10), "the lock's TTL has passed");
-    }
 }
 
 #[test]

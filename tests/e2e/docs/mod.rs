@@ -20,11 +20,16 @@ use crate::requirements::{require_program, require_python_module};
 
 /// This page has its own test, because it needs Python and waits for a lease to expire.
 const TUTORIAL: &str = "docs/tutorial.md";
-/// This page has its own test, because it starts six machines.
-const SMALL_CLUSTERS: &str = "docs/small-clusters.md";
 /// These pages have their own tests, because they continue on the cluster of `docs/production.md`.
+const ON_SECURED_CLUSTER: [&str; 7] =
+    [BACKUP, MONITORING, OPERATIONS, RECOVERY, SECURITY, SMALL_CLUSTERS, TROUBLESHOOTING];
+const BACKUP: &str = "docs/backup.md";
+const MONITORING: &str = "docs/monitoring.md";
+const OPERATIONS: &str = "docs/operations.md";
 const RECOVERY: &str = "docs/recovery.md";
 const SECURITY: &str = "docs/security.md";
+const SMALL_CLUSTERS: &str = "docs/small-clusters.md";
+const TROUBLESHOOTING: &str = "docs/troubleshooting.md";
 
 #[test]
 fn documented_commands_print_what_is_shown() {
@@ -56,13 +61,23 @@ fn tutorial_works_in_zsh() {
 
 #[test]
 fn small_clusters_recover_and_move_between_sites() {
-    run_alone(Shell::Bash, SMALL_CLUSTERS, &["jq"]);
+    run_on_secured_cluster(Shell::Bash, SMALL_CLUSTERS);
 }
 
 #[test]
-#[ignore = "slow"]
-fn small_clusters_work_in_zsh() {
-    run_alone(Shell::Zsh, SMALL_CLUSTERS, &["zsh", "jq"]);
+fn secured_cluster_changes_its_members() {
+    run_on_secured_cluster(Shell::Bash, OPERATIONS);
+}
+
+#[test]
+fn secured_cluster_is_backed_up() {
+    run_on_secured_cluster(Shell::Bash, BACKUP);
+}
+
+#[test]
+fn secured_cluster_is_monitored_and_diagnosed() {
+    run_on_secured_cluster(Shell::Bash, MONITORING);
+    run_on_secured_cluster(Shell::Bash, TROUBLESHOOTING);
 }
 
 #[test]
@@ -79,13 +94,14 @@ fn secured_cluster_gets_users_and_new_secrets() {
 #[ignore = "slow"]
 fn secured_cluster_pages_work_in_zsh() {
     if require_program("zsh") {
-        run_on_secured_cluster(Shell::Zsh, RECOVERY);
-        run_on_secured_cluster(Shell::Zsh, SECURITY);
+        for page in ON_SECURED_CLUSTER {
+            run_on_secured_cluster(Shell::Zsh, page);
+        }
     }
 }
 
 fn run_on_secured_cluster(shell: Shell, page: &str) {
-    if !require_shell_tools() {
+    if !require_shell_tools() || !require_program("jq") {
         return;
     }
     let [mut steps, own_steps] = ["docs/production.md", page].map(|page| blocks(&read(page)));
@@ -101,13 +117,13 @@ fn run_pages(shell: Shell) {
     let mut pages_with_commands = Vec::new();
     for page in pages() {
         let blocks = blocks(&read(&page));
-        if !blocks.is_empty() && ![TUTORIAL, SMALL_CLUSTERS, RECOVERY, SECURITY, rollout::PAGE].contains(&page.as_str())
-        {
+        let has_own_test = [TUTORIAL, rollout::PAGE].iter().chain(&ON_SECURED_CLUSTER).any(|other| *other == page);
+        if !blocks.is_empty() && !has_own_test {
             run_page(shell, &page, &blocks);
             pages_with_commands.push(page);
         }
     }
-    for page in ["README.md", "docs/http-api.md", "docs/operations.md", "docs/production.md"] {
+    for page in ["README.md", "docs/http-api.md", "docs/production.md"] {
         assert!(pages_with_commands.iter().any(|found| found == page), "{page} has no commands: are blocks found?");
     }
 }

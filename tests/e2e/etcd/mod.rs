@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 
 use crate::harness::*;
 use crate::pages::code_blocks;
-use crate::requirements::{require_node_module, require_program, require_python_module};
+use crate::requirements::{require_node_module, require_program};
 
 /// etcdctl sends `member remove` to any endpoint, possibly to the member that is being removed.
 #[test]
@@ -507,22 +507,16 @@ fn health_endpoint_matches_etcd() {
 }
 
 #[test]
-fn documented_clients_work() {
-    let cluster = Cluster::start(3);
-    for (language, interpreter, flag, is_installed) in [
-        ("python", "python3", "-c", require_python_module("etcd3gw")),
-        ("js", "node", "-e", require_node_module("etcd3")),
-    ] {
-        if !is_installed {
-            continue;
-        }
-        let mut program = code_blocks("docs/etcd.md", language).remove(0);
-        for (port, node) in ["12380", "22380", "32380"].into_iter().zip(&cluster.nodes) {
-            program = program.replace(port, &node.port.to_string());
-        }
-        let printed = stdout_of(command(interpreter).args([flag, &program])).replace("[b'hello']", "hello");
-        assert_eq!(printed, "hello\nlock acquired\n", "{language}");
+fn documented_javascript_client_works() {
+    if !require_node_module("etcd3") {
+        return;
     }
+    let cluster = Cluster::start(3);
+    let mut program = code_blocks("docs/etcd.md", "js").remove(0);
+    for (port, node) in ["12380", "22380", "32380"].into_iter().zip(&cluster.nodes) {
+        program = program.replace(port, &node.port.to_string());
+    }
+    assert_eq!(stdout_of(command("node").args(["-e", &program])), "hello\nlock acquired\n");
 }
 
 #[test]

@@ -98,7 +98,7 @@ impl Checkout {
 
     /// Waits until the running services of these machines are ready.
     pub fn wait_ready(&self, machines: &[u32]) {
-        let scheme = "$(grep -qs secret-file flags etc/raftkv/raftkv.toml && echo https || echo http)";
+        let scheme = "$(grep -qs secret-file etc/raftkv/raftkv.toml && echo https || echo http)";
         let is_ready = format!("{CURL_UNTIL_READY} --insecure {scheme}://$RAFTKV_LISTEN/readyz");
         for &machine in machines {
             self.run_on(machine, &format!("[[ ! -e pid ]] || {is_ready} || {{ cat log >&2; exit 1; }}"));
@@ -194,30 +194,29 @@ pub fn localize(text: &str, home: &str) -> String {
         .replace("runuser -u raftkv -- ", "")
 }
 
-/// Runs `raftkv`. A server starts as a service, as with a unit file.
+/// Runs `raftkv`. A server gets the default ports spelled out, as in [`CARGO`].
 const RAFTKV: &str = r#"#!/usr/bin/env bash
-set -euo pipefail
 case $1 in
---*)
-    printf '%q ' "$@" >flags
-    systemctl start raftkv
-    ;;
+"" | --*) exec cargo run -- "$@" ;;
 # The confirmation prompt needs a terminal.
 recover) exec "$RAFTKV_BIN" "$@" --yes ;;
 *) exec "$RAFTKV_BIN" "$@" ;;
 esac
 "#;
 
-/// Runs `scp -p FILE kv2:[PATH]`. [`localize`] has put the sender's home before the path.
+/// Runs `scp -p FILE kv2:[PATH]`. [`localize`] has put the sender's home before the path, and
+/// before the paths in a settings file.
 const SCP: &str = r#"#!/usr/bin/env bash
 set -euo pipefail
 machine=${3%%:*} path=${3#*:}
 home=../machine-${machine#kv}
 mkdir -p "$home"
 cp "$1" "$2" "$home${path##*/machine-?}"
+[[ $2 != *.toml ]] || sed "s|/machine-./|/machine-${machine#kv}/|" "$2" >"$home/raftkv.toml"
 "#;
 
-/// Starts, stops and reloads the service of a machine. Like systemd, it does not wait for readiness.
+/// Starts, stops and reloads the service of a machine. As with the Debian package, it reads
+/// `raftkv.toml`, does not get the operator's secret variable, and need not be ready on return.
 const SYSTEMCTL: &str = r#"#!/usr/bin/env bash
 set -euo pipefail
 [[ $1 != reload ]] || kill -HUP "$(<pid)"
@@ -227,8 +226,9 @@ if [[ $1 == stop || $1 == restart ]]; then
     rm pid
 fi
 if [[ $1 == start || $1 == restart ]]; then
-    [[ -e flags ]] || echo --config etc/raftkv/raftkv.toml >flags
-    eval "exec \"$RAFTKV_BIN\" $(<flags)" >>log 2>&1 </dev/null &
+    unset RAFTKV_SECRET_FILE
+    if grep -q ^advertise-peer etc/raftkv/raftkv.toml; then unset RAFTKV_ADVERTISE_PEER; fi
+    "$RAFTKV_BIN" serve --config etc/raftkv/raftkv.toml >>log 2>&1 </dev/null &
     echo $! >pid
 fi
 "#;

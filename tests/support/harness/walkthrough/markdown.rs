@@ -6,7 +6,7 @@ pub struct Block {
     pub machines: Vec<u32>,
     /// Whether its service cannot be ready before a later block.
     pub waits_for_others: bool,
-    /// Whether the reader first stops the servers that `cargo run` has started.
+    /// Whether the reader first stops the servers that run in other terminals.
     pub stops_servers: bool,
     pub commands: String,
     pub output: Option<String>,
@@ -15,7 +15,7 @@ pub struct Block {
 pub fn blocks(markdown: &str) -> Vec<Block> {
     let mut blocks: Vec<Block> = Vec::new();
     let mut lines = markdown.lines();
-    // Whether only empty lines have followed the last `sh` block.
+    // Whether only empty lines, or the end of a comment, have followed the last `sh` block.
     let mut after_commands = false;
     let mut last_text = "";
     while let Some(line) = lines.next() {
@@ -40,7 +40,7 @@ pub fn blocks(markdown: &str) -> Vec<Block> {
             "```js" | "```go" | "```rust" | "```toml" => drop(fenced(&mut lines)),
             _ => {
                 assert!(!line.starts_with("```"), "a block is `sh`, `text` or a program, not {line}");
-                if !line.is_empty() {
+                if !line.is_empty() && line != "-->" {
                     after_commands = false;
                     last_text = line;
                 }

@@ -1,9 +1,10 @@
 //! Runs the commands of a page in their order, and compares what they print.
 //!
 //! A `sh` block is typed into a terminal. A `text` block directly after it shows everything that
-//! the commands print; `…` stands for any text within a line. A block that begins with `cargo run`
-//! starts a server, which runs until the end of the page, or until the line before a block says
-//! "Stop … with Ctrl-C". Indented blocks are examples and are not run.
+//! the commands print; `…` stands for any text within a line. A block that begins with `cargo run`,
+//! or with `raftkv` and no command, starts a server in a terminal of its own. It runs until the end of
+//! the page, or until the line before a block says "Stop … with Ctrl-C". Indented blocks are examples
+//! and are not run. A step that only the test needs is a block inside an HTML comment.
 //!
 //! Every page runs once in bash, and once in zsh. Each block gets a new shell, but one with only
 //! `export` lines applies to the rest of the page. A `python` block that begins with `# NAME.py` is
@@ -11,10 +12,9 @@
 //! killed if the page fails.
 //!
 //! A block after the words "On `kv1` and `kv2`:" runs on each of those machines. The machine `kv2` is
-//! simulated by the address 127.0.0.2 and its own directory. There, `raftkv --…` starts a service,
-//! and `systemctl` starts and stops it. Without such a command, the service reads the Debian
-//! package's `raftkv.toml`. A running service must be ready by the end of the block, unless the
-//! words before it say that it "waits for the others".
+//! simulated by the address 127.0.0.2 and its own directory. There, `systemctl` controls a service
+//! that reads the Debian package's `raftkv.toml`. A running service must be ready by the end of the
+//! block, unless the words before it say that it "waits for the others".
 //! `scp` copies a file to another machine, and a new password is never prompted for.
 //!
 //! The documented ports are replaced with reserved ones, so another raftkv may be running.
@@ -52,14 +52,15 @@ pub fn run_page(shell: Shell, page: &str, blocks: &[Block]) {
         if commands.lines().all(|line| line.starts_with("export ")) {
             exports.push_str(commands);
         }
-        if commands.starts_with("cargo run") {
+        assert!(!commands.lines().skip(1).any(starts_server), "{page}: a server would block this shell:\n{commands}");
+        if commands.lines().next().is_some_and(starts_server) {
             servers.push(checkout.serve(commands));
             let port = flag(commands, "--port").unwrap_or("9121");
             checkout.must_run(&format!("{CURL_UNTIL_READY} http://127.0.0.1:{port}/readyz"));
             continue;
         }
         let printed = if has_machines {
-            machines.iter().map(|machine| checkout.run_on(*machine, commands)).collect()
+            machines.iter().map(|machine| checkout.run_on(*machine, &format!("{exports}{commands}"))).collect()
         } else {
             checkout.must_run(&format!("{exports}{commands}"))
         };
@@ -81,6 +82,11 @@ pub fn run_page(shell: Shell, page: &str, blocks: &[Block]) {
 
 pub fn require_shell_tools() -> bool {
     require_program("bash") && require("curl 7.71 or later", succeeds("curl --retry-all-errors --version"))
+}
+
+/// Returns whether a command line stays in the foreground until Ctrl-C.
+fn starts_server(line: &str) -> bool {
+    line.starts_with("cargo run") || line == "raftkv" || line.starts_with("raftkv --")
 }
 
 /// Returns the value of a flag in a command line.
