@@ -5,7 +5,7 @@ use futures_util::stream;
 use raftkv_etcd_proto::etcdserverpb::range_request::SortOrder;
 use raftkv_etcd_proto::etcdserverpb::*;
 use raftkv_store::{
-    ApplyError, Block, Consistency, Error, KeyEntry, ListParts, Op, OpResult, Order, Page, Query, Revisioned,
+    ApplyError, Block, Consistency, Error, KeyEntry, List, ListParts, Op, OpResult, Order, Page, Query, Revisioned,
     rest_after,
 };
 use tonic::{Code, Status};
@@ -13,7 +13,7 @@ use tonic::{Code, Status};
 use crate::convert::{consistency, delete, key_value, put, query, range_response};
 use crate::{EtcdServices, Messages, error, txn};
 
-/// A range with more keys is long. Its first page is read in vain, so this bounds the waste.
+/// A range with more keys is long, and so is one that exceeds the size of a page.
 const FIRST_PAGE_KEYS_MAX: u64 = 1000;
 
 /// The response to a range request. For a long range, `first` has only the header and the count,
@@ -43,10 +43,8 @@ impl EtcdServices {
         }
 
         loop {
-            let first_page = Query { limit: query.limit.min(FIRST_PAGE_KEYS_MAX), ..query.clone() };
-            let Revisioned { header, value: list } = kv.list(first_page, consistency).await.map_err(error::of)?;
+            let (Revisioned { header, value: list }, is_complete) = self.first_page(&query, consistency).await?;
             let mut page = list.page;
-            let is_complete = rest_after(query.clone(), &page).is_none();
             if is_complete {
                 return Ok(RangeResult { first: range_response(self.header(header), page), rest: None });
             }
@@ -72,6 +70,31 @@ impl EtcdServices {
                 }
             }
         }
+    }
+
+    /// Reads the count and the first page of a range. Returns whether they are the whole response.
+    ///
+    /// The first page of a long range is read in vain, so the page is skipped if the count shows that
+    /// the range is long. The count cannot show that with a filter, which it ignores. At an earlier
+    /// revision, counting twice may cost more than the page.
+    async fn first_page(
+        &self,
+        query: &Query<'static>,
+        mut consistency: Consistency,
+    ) -> Result<(Revisioned<List>, bool), Status> {
+        let kv = self.kv();
+        let with_limit = |limit| Query { limit, ..query.clone() };
+        if query.limit > FIRST_PAGE_KEYS_MAX && query.revision.is_none() && !query.has_filter() {
+            let counted = kv.list(with_limit(0), consistency).await.map_err(error::of)?;
+            if counted.value.page.count.is_some_and(|count| count > FIRST_PAGE_KEYS_MAX) {
+                return Ok((counted, false));
+            }
+            // This member has just caught up, if the client asks for that.
+            consistency = Consistency::Stale;
+        }
+        let first = kv.list(with_limit(query.limit.min(FIRST_PAGE_KEYS_MAX)), consistency).await.map_err(error::of)?;
+        let is_complete = rest_after(query.clone(), &first.value.page).is_none();
+        Ok((first, is_complete))
     }
 
     pub async fn range_stream(self, request: RangeRequest) -> Result<Messages<RangeStreamResponse>, Status> {
