@@ -368,6 +368,11 @@ impl WatchStream {
 
     /// Reads a watcher's next events. All events of a revision come in one response, or in
     /// consecutive fragments if the client accepts them.
+    ///
+    /// Each watcher copies and encodes its own events, which is about a third of the cost of a large
+    /// push. It cannot use the cache of `/v1/watch`, whose unit is one read of the history. A response
+    /// here spans several reads or a part of one, depending on the watcher's filters, its fragments
+    /// and a pending progress request.
     async fn read(&mut self, id: i64) -> Result<Option<WatchResponse>, Status> {
         let watch = self.watches.get_mut(&id).expect("the caller has found it");
         let was_fragmented = self.fragmented.take().is_some();
