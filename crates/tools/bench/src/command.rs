@@ -7,7 +7,8 @@ use std::{process, thread};
 
 use hyper::header::HeaderValue;
 use raftkv_cli::load_generator::{
-    Bench, BenchProtocol, CommandError, DEFAULT_ENDPOINT, ReportFormat, Result, USAGE, block_on, succeed, warn,
+    Bench, BenchProtocol, CommandError, DEFAULT_ENDPOINT, ReportFormat, Result, USAGE, WriteKind, block_on, succeed,
+    warn,
 };
 use raftkv_client::{Client, Credentials, Range};
 use raftkv_process::{Signals, raise_open_files_limit};
@@ -69,8 +70,12 @@ fn settings(flags: &Bench) -> Result<(Settings, Client)> {
             flags.pipeline
         )));
     }
+    if flags.writes != WriteKind::Plain && flags.protocol != BenchProtocol::Http {
+        return Err(CommandError::Usage("--writes: requires --protocol http".to_owned()));
+    }
     let urls = if servers == 0 { DEFAULT_ENDPOINT.to_owned() } else { flags.endpoints.join(",") };
-    let client = flags.security.client(&urls)?.timeout(flags.timeout);
+    let new_client = || flags.security.client(&urls).map(|client| client.timeout(flags.timeout));
+    let client = new_client()?;
     let addresses = client.endpoints().iter().filter_map(|url| Some(url.split_once("://")?.1.to_owned()));
     let authorization = block_on(authorize(client.clone(), flags.protocol))?;
     let invalid_token = |_| CommandError::failed("the token contains a control character, such as a line break");
@@ -81,6 +86,9 @@ fn settings(flags: &Bench) -> Result<(Settings, Client)> {
         tls: client.tls().cloned(),
         authorization,
         protocol: flags.protocol,
+        writes: flags.writes,
+        // The connections of the first client belong to a runtime that has ended.
+        client: matches!(flags.writes, WriteKind::Client | WriteKind::Session).then(new_client).transpose()?,
         connections,
         pipeline: flags.pipeline,
         threads: flags.threads,
@@ -218,6 +226,7 @@ mod tests {
             ("--distribution normal", ["'normal' for '--distribution", "uniform, sequential"]),
             ("--seed x", ["'x' for '--seed", "an integer"]),
             ("--protocol redis", ["'redis' for '--protocol", "http, etcd]"]),
+            ("--writes client --protocol etcd", ["--writes", "requires --protocol http"]),
             ("--output xml", ["'xml' for '--output", "table, json"]),
             ("--output", ["a value is required", "--output <FORMAT>"]),
             ("--preload=yes", ["unexpected value 'yes'", "--preload"]),

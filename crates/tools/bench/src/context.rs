@@ -101,7 +101,7 @@ pub mod fixture {
     use super::super::schedule::RunTimes;
     use super::super::source::{Load, Remaining};
     use super::super::stats::RunProgress;
-    use super::super::{Arrivals, BenchProtocol, Consistency, Distribution};
+    use super::super::{Arrivals, BenchProtocol, Consistency, Distribution, WriteKind};
     use super::*;
 
     /// Must be called on a `LocalSet`.
@@ -140,6 +140,8 @@ pub mod fixture {
             tls: None,
             authorization: None,
             protocol: BenchProtocol::Http,
+            writes: WriteKind::Plain,
+            client: None,
             connections: 1,
             pipeline: 1,
             threads: 1,

@@ -17,7 +17,10 @@ use super::keys::key_name;
 use super::server::Stream;
 use super::source::{NextStep, OperationKind, OperationSource, ScheduledOperation};
 use super::stats::{OperationError, OperationOutcome, OperationSuccess};
-use super::{BenchProtocol, Consistency};
+use super::{BenchProtocol, Consistency, WriteKind};
+
+/// As in our clients.
+const IDEMPOTENCY_KEY_BYTES: usize = 16;
 
 /// Sends the operations of `source`. Reconnects when the connection breaks.
 pub async fn run(context: ConnectionContext, mut source: OperationSource, stream: Stream) {
@@ -101,6 +104,10 @@ fn request(context: &ConnectionContext, host: &HeaderValue, operation: &Schedule
     request.headers_mut().insert(HOST, host.clone());
     if let Some(authorization) = &context.server.authorization {
         request.headers_mut().insert(AUTHORIZATION, authorization.clone());
+    }
+    if context.settings.writes == WriteKind::Idempotent {
+        let key = [(); IDEMPOTENCY_KEY_BYTES].map(|()| fastrand::alphanumeric() as u8);
+        request.headers_mut().insert("idempotency-key", HeaderValue::from_bytes(&key).expect("the key is ASCII"));
     }
     request
 }
@@ -213,6 +220,21 @@ mod tests {
                 let request = request(&context, &HeaderValue::from_static("h:1"), &operation);
                 assert_eq!(format!("{} {}", request.method(), request.uri()), expected);
             }
+        };
+        LocalSet::new().run_until(body).await;
+    }
+
+    #[tokio::test]
+    async fn each_idempotent_write_has_its_own_key() {
+        let body = async {
+            let mut context = fixture::context(BenchProtocol::Http, "h:1", 1, Duration::ZERO);
+            let operation = ScheduledOperation { kind: OperationKind::Write, key: 1234, due: Instant::now() };
+            let [plain, first, second] = [WriteKind::Plain, WriteKind::Idempotent, WriteKind::Idempotent].map(|kind| {
+                Arc::make_mut(&mut context.settings).writes = kind;
+                request(&context, &HeaderValue::from_static("h:1"), &operation).headers_mut().remove("idempotency-key")
+            });
+            assert_eq!(plain, None);
+            assert_ne!(first.unwrap(), second.unwrap());
         };
         LocalSet::new().run_until(body).await;
     }

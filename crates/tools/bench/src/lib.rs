@@ -3,14 +3,15 @@
 //! same load on etcd or on a plain HTTP server.
 //!
 //! `command` turns the flags into a run. Each `worker` thread runs many connections. `source` says
-//! which operation comes next, and when. `http1` and `etcd` send it. `stats` counts the outcomes,
-//! and `report` presents them.
+//! which operation comes next, and when. `http1`, `etcd` and `library` send it. `stats` counts the
+//! outcomes, and `report` presents them.
 
 pub mod command;
 mod context;
 mod etcd;
 mod http1;
 mod keys;
+mod library;
 mod report;
 mod schedule;
 mod server;
@@ -30,7 +31,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use hyper::header::HeaderValue;
 use raftkv_base::counted;
-use raftkv_cli::load_generator::{Arrivals, BenchProtocol, Consistency, Distribution};
+use raftkv_cli::load_generator::{Arrivals, BenchProtocol, Consistency, Distribution, WriteKind};
+use raftkv_client::Client;
 use rustix::time::{ClockId, clock_gettime};
 
 pub use self::keys::KEY_PREFIX;
@@ -56,6 +58,9 @@ pub struct Settings {
     /// The value of the `Authorization` header.
     pub authorization: Option<HeaderValue>,
     pub protocol: BenchProtocol,
+    pub writes: WriteKind,
+    /// The client that sends the writes, if their kind needs one.
+    pub client: Option<Client>,
     pub connections: usize,
     /// The maximum number of requests in flight on each connection. Always 1 for HTTP/1.
     pub pipeline: usize,

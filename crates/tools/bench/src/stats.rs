@@ -69,6 +69,12 @@ pub enum OperationError {
     TimedOut,
     #[error("malformed response")]
     Malformed,
+    /// The Rust client has given up, and the write may have been applied.
+    #[error("outcome unknown")]
+    Unknown,
+    /// The Rust client has given up, and nothing was changed.
+    #[error("not applied")]
+    NotApplied,
     /// The operation was due in an open loop, and was not sent by the end of the run.
     #[error("never sent")]
     Unsent,
@@ -211,6 +217,8 @@ impl OperationError {
             | OperationError::Reset
             | OperationError::TimedOut
             | OperationError::Malformed
+            | OperationError::Unknown
+            | OperationError::NotApplied
             | OperationError::Unsent => false,
         }
     }

@@ -14,7 +14,7 @@ use super::server::{Stream, TargetServer};
 use super::source::{Load, OperationSource};
 use super::stats::{OperationError, RunProgress, Stats};
 use super::timer::ThreadTimer;
-use super::{BenchProtocol, Error, Settings, etcd, http1};
+use super::{BenchProtocol, Error, Settings, etcd, http1, library};
 
 #[derive(Clone)]
 pub struct Worker {
@@ -102,7 +102,11 @@ impl Worker {
                 connections.spawn_local(etcd::run(context, sources, stream));
             } else {
                 let source = OperationSource::new(&self.load, timeline, connection, settings.connections);
-                connections.spawn_local(http1::run(context, source, stream));
+                match settings.client.clone() {
+                    // The client opens its own connections.
+                    Some(client) => connections.spawn_local(library::run(context, source, client)),
+                    None => connections.spawn_local(http1::run(context, source, stream)),
+                };
             }
         }
         connections.join_all().await;

@@ -5,7 +5,9 @@ use std::process::ExitCode;
 
 pub use crate::client::{DEFAULT_ENDPOINT, block_on};
 use crate::commands::CliCommand;
-pub use crate::commands::bench::{Arrivals, Bench, BenchProtocol, Consistency, Distribution, KEYS_MAX, ReportFormat};
+pub use crate::commands::bench::{
+    Arrivals, Bench, BenchProtocol, Consistency, Distribution, KEYS_MAX, ReportFormat, WriteKind,
+};
 pub use crate::error::{CommandError, Result, USAGE, succeed, warn};
 use crate::{Invocation, exit_code, print_parse_error};
 

@@ -121,6 +121,10 @@ pub struct Bench {
     #[arg(help_heading = "Operations")]
     pub reads: u8,
 
+    /// How writes are sent. Only `scripts/bench` needs it
+    #[arg(long, value_name = "KIND", default_value = "plain", conflicts_with = "reads", hide = true)]
+    pub writes: WriteKind,
+
     /// Read consistency
     #[arg(long, value_name = "CONSISTENCY", default_value = "linearizable", help_heading = "Operations")]
     pub consistency: Consistency,
@@ -178,6 +182,19 @@ pub enum BenchProtocol {
     /// Any HTTP server that responds to raftkv's requests with 2xx. Only `scripts/bench` needs it.
     #[value(hide = true)]
     Plain,
+}
+
+/// How writes reach raftkv's HTTP API.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum WriteKind {
+    /// A bare `PUT`.
+    Plain,
+    /// A `PUT` with a random `Idempotency-Key`.
+    Idempotent,
+    /// A put of the Rust client.
+    Client,
+    /// A put of the Rust client with a TTL, which each further write of the key extends.
+    Session,
 }
 
 /// The consistency of reads.
