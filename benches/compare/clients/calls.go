@@ -44,12 +44,14 @@ const (
 //
 //	send   completes the calls, `Clients` at a time, and checks their responses
 //	ask    completes one call, and returns its response
-//	open   starts the calls, and leaves them running
+//	open   starts the calls, and leaves them running. With `Separate`, each gRPC call has its own
+//	       connection, as each HTTP request has.
 //	await  reads the messages of the open calls until the expectation is met
 type order struct {
-	Action  string
-	Calls   []call
-	Clients int
+	Action   string
+	Calls    []call
+	Clients  int
+	Separate bool
 	expectation
 }
 
@@ -118,7 +120,7 @@ func (c *caller) execute(o order) (response []byte, err error) {
 	case "ask":
 		err = c.prepare(o.Calls[0], c.shared[0], false)(limited, func(part []byte) { response = append(response, part...) })
 	case "open":
-		c.open(o.Calls)
+		c.open(o.Calls, o.Separate)
 	case "await":
 		err = c.await(limited, o.expectation)
 	default:
@@ -169,19 +171,30 @@ func (e expectation) count(part []byte) int {
 	return bytes.Count(part, []byte(e.Expect))
 }
 
-func (c *caller) open(calls []call) {
+func (c *caller) open(calls []call, isSeparate bool) {
 	for _, call := range calls {
-		if c.opened%openCallsPerConnection == 0 {
-			c.latest = c.dial()
-		}
-		c.opened++
-		run := c.prepare(call, c.latest, true)
+		run := c.prepare(call, c.connectionOf(call, isSeparate), true)
 		go func() {
 			if err := run(ctx, func(part []byte) { c.arrivals <- part }); err != nil {
 				c.failures <- fmt.Errorf("%s %s: %w", call.Method, call.Path, err)
 			}
 		}()
 	}
+}
+
+// connectionOf returns the connection for a call that stays open, or nil for an HTTP request.
+func (c *caller) connectionOf(call call, isSeparate bool) *grpc.ClientConn {
+	if call.Path != "" {
+		return nil
+	}
+	if isSeparate {
+		return c.dial()
+	}
+	if c.opened%openCallsPerConnection == 0 {
+		c.latest = c.dial()
+	}
+	c.opened++
+	return c.latest
 }
 
 func (c *caller) await(ctx context.Context, e expectation) error {

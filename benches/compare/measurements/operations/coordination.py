@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 from support.members import Failed, wait_for
 
-from .calls import KEY_FIELD, Call, b64, grpc, http, key, put, stream, through_gateway, under, watch
+from .calls import KEY_FIELD, VALUE, Call, b64, grpc, http, key, put, stream, through_gateway, under, watch
 from .keys import fill_row, has_keys
 from .session import Session
 from .table import Request, Row, Scenario, Step, nothing, requests, shared
@@ -86,10 +86,10 @@ def notify_own_watcher(s: Session) -> None:
 
 
 def notify_streams(call: Callable[[Session], Call], greeting: str, arrives_as: Callable[[str], str]) -> Step:
-    """Each watcher has its own stream."""
+    """Each watcher has its own connection."""
 
     def run(s: Session) -> None:
-        s.open([call(s)] * s.size)
+        s.open([call(s)] * s.size, separate=True)
         s.receive(greeting, s.size)
         notify(s, [f"{s.prefix}key"] * 10, 10 * s.size, 1, arrives_as)
 
@@ -137,7 +137,7 @@ def join_lock(request: Request) -> Step:
         grant(s, NEW_WAITERS)
         enqueue(s)
         with s.timed(NEW_WAITERS):
-            s.open(request(s, number) for number in range(NEW_WAITERS))
+            s.open((request(s, number) for number in range(NEW_WAITERS)), separate=True)
             await_queue(s, s.size + NEW_WAITERS)
 
     return run
@@ -209,8 +209,8 @@ LEASES = [
     *requests("LeaseRevoke", lambda s, n: grpc("LeaseRevoke", ID=s.lease(n)),
               lambda s, n: http("DELETE", f"/v1/leases/{s.lease(n)}"), gateway=True, before=lambda s: grant(s, 500)),
     *requests("put with a lease", lambda s, n: put(key(s.prefix, n), lease=n + 1),
-              lambda s, n: http("PUT", f"/v1/kv/{key(s.prefix, n)}?lease={n + 1}", "v"), after=has_keys(500)),
-    *requests("put with a TTL", None, lambda s, n: http("PUT", f"/v1/kv/{key(s.prefix, n)}?ttl=1h", "v"), after=has_keys(500)),
+              lambda s, n: http("PUT", f"/v1/kv/{key(s.prefix, n)}?lease={n + 1}", VALUE), after=has_keys(500)),
+    *requests("put with a TTL", None, lambda s, n: http("PUT", f"/v1/kv/{key(s.prefix, n)}?ttl=1h", VALUE), after=has_keys(500)),
 ]
 OVERLAPPING_WATCHERS = [
     shared("gRPC put beside overlapping watchers, matches none", lambda s: notify(s, ["w/z"] * 500, 0, clients=16)),

@@ -83,8 +83,9 @@ class Session:
     def ask(self, call: Call) -> Any:
         return json.loads(self.order("ask", [call]))
 
-    def open(self, calls: Iterable[Call]) -> None:
-        self.order("open", calls)
+    def open(self, calls: Iterable[Call], separate: bool = False) -> None:
+        """Starts calls. In a row with an HTTP twin, gRPC calls need `separate` connections too."""
+        self.order("open", calls, separate=separate)
 
     def receive(self, text: str, times: int) -> None:
         """Waits until the open calls have received a text that many times."""
