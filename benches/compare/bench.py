@@ -19,10 +19,11 @@ LONE_LOADS = {"get", "count", "page", "old-page", "update"}
 class Bench:
     """The programs and settings that all measurements share, and the running clusters."""
 
-    def __init__(self, programs, pairs, seconds, trials, many_keys, faults, jobs, store_mb, rows):
+    def __init__(self, programs, pairs, seconds, trials, many_keys, faults, jobs, store_mb, rows, loads, steady_seconds):
         self.programs, self.pairs, self.seconds = programs, pairs, seconds
         self.trials, self.many_keys = trials, many_keys
         self.faults, self.jobs, self.store_mb, self.rows = faults, jobs, store_mb, rows
+        self.loads, self.steady_seconds = loads, steady_seconds
         # For the measurements whose runs take much longer than `seconds`.
         self.long_pairs = (pairs + 1) // 2
         self.generator = Generator(programs["raftkv"])

@@ -38,12 +38,12 @@ const (
 
 var (
 	duration  = flag.Duration("duration", 10*time.Second, "how long a load runs")
-	keys      = flag.Int("keys", updatedObjects, "the number of Kubernetes objects")
+	keys      = flag.Int("keys", updatedObjects, "the number of Kubernetes objects or sessions")
 	roundTrip = flag.Duration("round-trip", 0, "the delay of a link")
 	lightRate = flag.Float64("rate", 10, "the requests per second of the loads that have no fixed rate")
 	faultFile = flag.String("fault", "", "the file that describes a fault, once it has begun")
 
-	writtenBytes = flag.Int("value-bytes", 1000, "the size of the values that are written during a fault")
+	writtenBytes = flag.Int("value-bytes", 1000, "the size of sessions, and of the values that are written during a fault")
 	countsWrites = flag.Bool("count-writes", false, "makes `exec` count the bytes that each sync has to store")
 )
 
@@ -53,6 +53,7 @@ var loads = map[string]func(store) results{
 	"watch":        watch,
 	"range":        ranges,
 	"open-watches": openWatches,
+	"sessions":     sessions,
 	// Kubernetes' requests, and renewals. `create` comes first, and `grant` before `renew`.
 	"create":    create,
 	"get":       get,

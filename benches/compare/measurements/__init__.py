@@ -18,11 +18,13 @@ from . import (
     saturation,
     slow_faults,
     stalls,
+    steady,
 )
 
 # The numbers of these are stored in docs/performance/, and `summary.TABLES` selects rows from them.
 PUBLISHED = {
     "writes": reads_and_writes.writes,
+    "steady": steady.steady,
     "latency": reads_and_writes.latency,
     "reads": reads_and_writes.reads,
     "api": reads_and_writes.api,
