@@ -78,9 +78,9 @@ class Cluster:
         """Waits until the work after a bulk load is done, for example snapshots."""
 
         def is_idle():
-            before = self.cost()["cpu"]
+            before = self.cpu_cost()["cpu"]
             time.sleep(IDLE_SECONDS)
-            return self.cost()["cpu"] - before < IDLE_SHARE * IDLE_SECONDS
+            return self.cpu_cost()["cpu"] - before < IDLE_SHARE * IDLE_SECONDS
 
         wait_for(f"{self.name} is idle", is_idle, seconds=600)
 
