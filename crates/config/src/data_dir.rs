@@ -11,18 +11,13 @@
 
 use std::path::{Path, PathBuf};
 
+use raftkv_base::typed_path::without_leading_dash;
 use raftkv_log::MemberId;
 
 use crate::{Config, Join, PeerUrl};
 
 /// The data directory of a start without flags.
 pub const DEFAULT_DIR: &str = "raftkv-default";
-
-/// Returns the same path in a form that no program takes for a flag.
-pub fn without_leading_dash(path: &Path) -> PathBuf {
-    let has_dash = path.as_os_str().as_encoded_bytes().starts_with(b"-");
-    if has_dash { Path::new(".").join(path) } else { path.to_owned() }
-}
 
 impl Config {
     /// Returns `--data-dir` or its default, which depends on the contents of the working directory.

@@ -4,6 +4,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use clap::{Arg, Command};
+use raftkv_base::message::excerpt;
 use raftkv_base::{text, typed_path};
 use toml::de::{DeTable, DeValue};
 
@@ -18,9 +19,6 @@ const SIMILARITY_MIN: f64 = 0.7;
 
 /// etcd's sample file, with all its comments, has a tenth of this size.
 const FILE_BYTES_MAX: usize = 64 << 10;
-
-/// No setting has a longer name.
-const EXCERPT_CHARS_MAX: usize = 80;
 
 /// One key of the file.
 #[derive(Debug)]
@@ -49,14 +47,6 @@ pub fn empty_file_error(path: &Path) -> String {
          data directory; restore the file, or start without it",
         typed_path::shown(path).display()
     )
-}
-
-/// Returns the start of a name from a file, for a message.
-pub fn excerpt(name: &str) -> String {
-    match name.char_indices().nth(EXCERPT_CHARS_MAX) {
-        Some((end, _)) => format!("{}…", &name[..end]),
-        None => name.to_owned(),
-    }
 }
 
 /// Parses the file at `path`, whose keys are flags of `server`. clap checks the values later.

@@ -30,9 +30,8 @@ pub use raftkv_log::{ClientUrl, Member, PeerUrl};
 use raftkv_log::{Durability, MemberId, Options, SnapshotPolicy, Startup, Tls, URLS_MAX};
 
 pub use self::backups::BackupFlags;
-pub use self::data_dir::{DEFAULT_DIR, without_leading_dash};
+pub use self::data_dir::DEFAULT_DIR;
 pub use self::etcd_api::{DropIn, EtcdFlags};
-pub use self::file::excerpt;
 use self::kind::Declare;
 pub use self::logging::{DeferredLogLine, LogFormat};
 pub use self::shares::Shares;

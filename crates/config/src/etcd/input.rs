@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fmt::Display;
 
+use raftkv_base::message::excerpt;
 use serde::Deserialize;
 use yaml_serde::Value as Yaml;
 
 use super::table::{EtcdSetting, SETTINGS};
-use crate::file::{self, empty_file_error, excerpt};
+use crate::file::{self, empty_file_error};
 use crate::kind::reject_empty;
 use crate::sources::Variables;
 use crate::values::boolean;

@@ -1,10 +1,16 @@
 //! Puts users' text into messages, so that neither a shell nor a terminal interprets it.
 
 use std::ffi::OsStr;
+use std::path::Path;
+
+use crate::typed_path::without_leading_dash;
 
 const AGE_KEY: &str = "AGE-SECRET-KEY-";
 /// The end of the lines that enclose a private key in PEM format.
 const PEM_KEY: &str = "PRIVATE KEY-----";
+
+/// No setting has a longer name.
+const EXCERPT_CHARS_MAX: usize = 80;
 
 /// Returns text as one word of a shell command. Use it for each argument of a suggested command.
 pub fn quote(word: impl AsRef<OsStr>) -> String {
@@ -14,6 +20,17 @@ pub fn quote(word: impl AsRef<OsStr>) -> String {
         // Only this form can spell every byte with printable characters.
         _ => format!("$'{}'", word.as_encoded_bytes().escape_ascii()),
     }
+}
+
+/// Returns a path as one word of a suggested command, which no program takes for a flag.
+pub fn quote_path(path: impl AsRef<Path>) -> String {
+    quote(without_leading_dash(path.as_ref()))
+}
+
+/// Returns a flag and its value for a suggested command. A value with a leading dash needs `=`.
+pub fn flag_with_value(flag: &str, value: impl AsRef<OsStr>) -> String {
+    let separator = if value.as_ref().as_encoded_bytes().starts_with(b"-") { '=' } else { ' ' };
+    format!("{flag}{separator}{}", quote(value))
 }
 
 /// Returns whether a character is a control character, or one of Unicode's line separators.
@@ -32,6 +49,32 @@ pub fn escape(text: &[u8], kept: &[char]) -> String {
         }
     }
     escaped
+}
+
+/// Escapes a key or a value so that it fits into one line and loses nothing: backslashes, control
+/// characters, and `\xNN` for each byte that is not UTF-8.
+pub fn escape_line(bytes: &[u8]) -> String {
+    let is_plain = |byte: &u8| matches!(byte, b' '..=b'~') && *byte != b'\\';
+    if let Ok(text) = str::from_utf8(bytes)
+        && bytes.iter().all(is_plain)
+    {
+        return text.to_owned();
+    }
+    let mut line = String::new();
+    for chunk in bytes.utf8_chunks() {
+        let text = chunk.valid().replace('\\', "\\\\");
+        line += &escape(text.as_bytes(), &[]);
+        line += &chunk.invalid().escape_ascii().to_string();
+    }
+    line
+}
+
+/// Returns the start of a name from a file, for a message.
+pub fn excerpt(name: &str) -> String {
+    match name.char_indices().nth(EXCERPT_CHARS_MAX) {
+        Some((end, _)) => format!("{}…", &name[..end]),
+        None => name.to_owned(),
+    }
 }
 
 /// Returns an error message without private keys, and without control characters other than line
@@ -86,6 +129,11 @@ mod tests {
         let output = Command::new("bash").arg("-c").arg(format!(r"printf '%s\0' {quoted}")).output().unwrap();
         assert_eq!(output.stdout, [words.join(&0), vec![0]].concat());
         assert_eq!(quote("/var/lib/raftkv-1"), "/var/lib/raftkv-1");
+    }
+
+    #[test]
+    fn escaped_line_loses_nothing() {
+        assert_eq!(escape_line(b"\xfe\\xfe\t\xc3\xa9\n"), r"\xfe\\xfe\té\n");
     }
 
     #[test]

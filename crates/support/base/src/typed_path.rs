@@ -21,6 +21,12 @@ pub fn shown(path: &Path) -> PathBuf {
     path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }
 
+/// Returns the same path in a form that no program takes for a flag.
+pub fn without_leading_dash(path: &Path) -> PathBuf {
+    let has_dash = path.as_os_str().as_encoded_bytes().starts_with(b"-");
+    if has_dash { Path::new(".").join(path) } else { path.to_owned() }
+}
+
 /// Returns why a path is evidently a mistake. The reason continues the words "the path".
 pub fn mistake(text: &str) -> Option<&'static str> {
     let (first_component, is_nested) = text.split_once('/').map_or((text, false), |(first, _)| (first, true));

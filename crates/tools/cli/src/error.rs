@@ -2,11 +2,9 @@
 
 use std::fmt::Display;
 use std::io::{self, Write};
-use std::path::Path;
 
-use raftkv_base::message::{printable, quote};
+use raftkv_base::message::printable;
 use raftkv_client::{Error, HandshakeFailure};
-use raftkv_config::without_leading_dash;
 
 pub const FAILED: u8 = 1;
 pub const USAGE: u8 = 2;
@@ -172,11 +170,6 @@ pub fn ignore_closed_pipe(written: io::Result<()>) -> Result<()> {
 /// Prints a result to stdout.
 pub fn succeed(result: impl Display) -> Result<()> {
     printed(writeln!(io::stdout(), "{result}"))
-}
-
-/// Returns a path as one word of a suggested command, which no program takes for a flag.
-pub fn quote_path(path: impl AsRef<Path>) -> String {
-    quote(without_leading_dash(path.as_ref()))
 }
 
 /// Prints a message to stderr, after the program name. It takes one line, even if it quotes a name

@@ -1,10 +1,8 @@
 //! The arguments that select keys, and the hints for a selection that matches none.
 
-use std::ffi::OsStr;
 use std::time::Duration;
 
 use clap::Args;
-use raftkv_base::message::quote;
 use raftkv_client::{Client, Error, Range};
 
 use crate::error::{CommandError, Result, warn};
@@ -105,12 +103,6 @@ pub fn looks_like_prefix(name: &[u8]) -> bool {
 pub fn suggest_narrowing(error: impl Into<CommandError>, prefix: Option<&str>) -> CommandError {
     let advice = if prefix.is_none() { "; add --prefix with a prefix that the user may read and write" } else { "" };
     CommandError::advise_if_forbidden(error, advice)
-}
-
-/// Returns a flag and its value for a suggested command. A value with a leading dash needs `=`.
-pub fn flag_with_value(flag: &str, value: impl AsRef<OsStr>) -> String {
-    let separator = if value.as_ref().as_encoded_bytes().starts_with(b"-") { '=' } else { ' ' };
-    format!("{flag}{separator}{}", quote(value))
 }
 
 /// Says that no key starts with a prefix.

@@ -8,8 +8,8 @@ use std::io::{self, BufWriter, IsTerminal, Write};
 
 use comfy_table::presets::ASCII_FULL_CONDENSED;
 use comfy_table::{ContentArrangement, Table};
-pub use raftkv_base::message::escape;
 use raftkv_base::message::is_control;
+pub use raftkv_base::message::{escape, escape_line};
 use raftkv_client::{Borrowed, Event, Field, Found, ListEntry};
 use serde_json::{Value, json};
 
@@ -47,24 +47,6 @@ pub struct Printer {
     table: Option<Table>,
     /// The width at which a table wraps its cells, if any.
     table_width: Option<u16>,
-}
-
-/// Escapes a key or a value so that it fits into one line and loses nothing: backslashes, control
-/// characters, and `\xNN` for each byte that is not UTF-8.
-pub fn escape_line(bytes: &[u8]) -> String {
-    let is_plain = |byte: &u8| matches!(byte, b' '..=b'~') && *byte != b'\\';
-    if let Ok(text) = str::from_utf8(bytes)
-        && bytes.iter().all(is_plain)
-    {
-        return text.to_owned();
-    }
-    let mut line = String::new();
-    for chunk in bytes.utf8_chunks() {
-        let text = chunk.valid().replace('\\', "\\\\");
-        line += &escape(text.as_bytes(), &[]);
-        line += &chunk.invalid().escape_ascii().to_string();
-    }
-    line
 }
 
 /// Escapes the control characters and line separators that JSON allows, but that a terminal or a
@@ -303,11 +285,6 @@ mod tests {
             lines,
             ["| KEY      | MOD REVISION |", "| greeting | 7            |", "| a        |              |"]
         );
-    }
-
-    #[test]
-    fn escaped_line_loses_nothing() {
-        assert_eq!(escape_line(b"\xfe\\xfe\t\xc3\xa9\n"), r"\xfe\\xfe\té\n");
     }
 
     #[test]

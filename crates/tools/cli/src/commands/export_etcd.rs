@@ -5,6 +5,7 @@ use std::path::{self, Path, PathBuf};
 
 use clap::Args;
 use raftkv_backup::{PartialFile, Recipients, etcd_snapshot, restore};
+use raftkv_base::message::quote_path;
 use raftkv_client::Client;
 use raftkv_data_dir::member_directory::find_store;
 use raftkv_store::backup::{PasswordHash, State};
@@ -12,7 +13,7 @@ use raftkv_store::backup::{PasswordHash, State};
 use super::backup::download;
 use super::private_output::make_stdout_private;
 use super::{CommandError, Printer, Result};
-use crate::error::{quote_path, warn, warn_in_lines};
+use crate::error::{warn, warn_in_lines};
 use crate::password::PasswordSource;
 use crate::source::{MomentArg, SourceArgs};
 

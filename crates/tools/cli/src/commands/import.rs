@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use raftkv_base::counted;
+use raftkv_base::message::flag_with_value;
 use raftkv_client::{Client, Range};
 
 use super::{ClientCommand, CommandError, Printer, Result};
@@ -166,6 +167,6 @@ fn suggest_files(error: CommandError, source: &OsStr) -> CommandError {
     }
     CommandError::File(format!(
         "{error}. To import each file of the directory as a key, use {} with a --prefix",
-        keys::flag_with_value("--files", directory)
+        flag_with_value("--files", directory)
     ))
 }

@@ -3,13 +3,14 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use raftkv_base::message::quote_path;
 use raftkv_base::text::{decode, decode_body, read_limited};
 use raftkv_client::{Client, Error};
 use serde_json::json;
 
 use super::{ClientCommand, CommandError, Printer, Result};
 use crate::client::read_input;
-use crate::error::{ignore_closed_pipe, quote_path};
+use crate::error::ignore_closed_pipe;
 
 /// The server's limit for the JSON of a transaction.
 const JSON_BYTES_MAX: u64 = 8 << 20;

@@ -5,14 +5,12 @@ use std::path::Path;
 
 use bytesize::ByteSize;
 use raftkv_base::counted;
-use raftkv_base::message::quote;
+use raftkv_base::message::{escape_line, flag_with_value, quote};
 use raftkv_client::{Client, ListEntry, Range};
 
 use super::read::{self, Listing, TreeFile};
 use super::{executables, git};
 use crate::error::{CommandError, Result};
-use crate::keys::flag_with_value;
-use crate::printer::escape_line;
 use crate::reconcile::ReconcileOptions;
 use crate::source::{Contents, PAGE_KEYS, TreeDetails};
 

@@ -6,13 +6,11 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{self, Path, PathBuf};
 
-use raftkv_base::message::quote;
+use raftkv_base::message::{escape_line, flag_with_value, quote};
 use raftkv_client::ListEntry;
 
 use super::names::{SafePath, is_reserved};
 use crate::error::{CommandError, Result};
-use crate::keys::flag_with_value;
-use crate::printer::escape_line;
 
 /// A few nested links to directories can multiply a small tree into billions of files.
 const DIRECTORY_LINKS_MAX: usize = 10_000;

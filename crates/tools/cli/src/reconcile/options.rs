@@ -2,13 +2,13 @@
 
 use clap::Args;
 use raftkv_base::counted;
+use raftkv_base::message::{escape_line, flag_with_value};
 use raftkv_store::undo::{Counts, Leased};
 
 use super::report::{Detail, Preview};
 use crate::confirm::Confirmation;
 use crate::error::{CommandError, Result, warn};
-use crate::keys::flag_with_value;
-use crate::printer::{Printer, escape_line};
+use crate::printer::Printer;
 
 #[derive(Debug, Args)]
 pub struct ReconcileOptions {

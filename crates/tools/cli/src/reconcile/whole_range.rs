@@ -2,6 +2,7 @@
 //! [`WholeRange`](super::Guarantee::WholeRange).
 
 use raftkv_base::counted;
+use raftkv_base::message::{escape_line, flag_with_value};
 use raftkv_store::undo::Difference;
 
 use super::hints::Selection;
@@ -9,8 +10,7 @@ use super::report::{self, Preview};
 use super::transactions::last_change;
 use super::{Differences, NEEDS_DELETE, Reconcile};
 use crate::error::{CommandError, Result, warn};
-use crate::keys::flag_with_value;
-use crate::printer::{Printer, escape_line};
+use crate::printer::Printer;
 
 /// The most keys that the store reads for one transaction.
 const SCANNED_KEYS_MAX: usize = 100_000;

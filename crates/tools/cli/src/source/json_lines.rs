@@ -18,8 +18,8 @@ use std::fmt;
 use std::io::{self, BufRead};
 use std::time::Duration;
 
+use raftkv_base::message::excerpt;
 use raftkv_client::{ListEntry, Range};
-use raftkv_config::excerpt;
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Serialize};
 use serde_json::{Deserializer, Map, Value, json};

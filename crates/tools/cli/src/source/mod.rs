@@ -22,6 +22,7 @@ use futures_util::TryStreamExt;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use raftkv_backup::fetch::{Archived, Fetch, Fetched};
 use raftkv_backup::{BackupStatus, ClusterTimeline, Identities, LocalChain, Location, etcd_snapshot, restore};
+use raftkv_base::message::quote_path;
 use raftkv_base::rare_paths::Threshold;
 use raftkv_base::text;
 use raftkv_client::{Client, Error, ListEntry, Range, Status};
@@ -35,7 +36,7 @@ pub use raftkv_store::undo::entry;
 use raftkv_store::{Moment, PastChange};
 use serde::Deserialize;
 
-use crate::error::{CommandError, Result, quote_path, warn, warn_in_lines};
+use crate::error::{CommandError, Result, warn, warn_in_lines};
 use crate::keys;
 
 /// The number of keys that one request lists.

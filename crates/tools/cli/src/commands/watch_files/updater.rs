@@ -9,6 +9,7 @@ use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use raftkv_base::message::escape_line;
 use raftkv_base::{blocking, counted};
 use raftkv_process::ProcessGroup;
 use tokio::time::timeout;
@@ -18,7 +19,6 @@ use crate::commands::files_output::print_notices;
 use crate::error::warn;
 use crate::files::Error;
 use crate::files::mirror::{Counts, Mirror, Outcome, Snapshot};
-use crate::printer::escape_line;
 
 /// A check or a command that takes longer gets a warning, because it holds back all changes.
 const COMMAND_SLOW: Duration = Duration::from_secs(10);

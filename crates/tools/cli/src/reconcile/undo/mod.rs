@@ -11,6 +11,7 @@ use std::ffi::OsStr;
 
 use clap::Args;
 use raftkv_base::counted;
+use raftkv_base::message::flag_with_value;
 use raftkv_client::{Client, Range};
 use raftkv_store::undo::{ChangedKey, Difference, Reason};
 
@@ -20,7 +21,6 @@ use super::hints::Selection;
 use super::report::{self, Preview};
 use super::transactions::{check_quota, check_reversible, warn_unless_atomic};
 use crate::error::{CommandError, Result, warn};
-use crate::keys::flag_with_value;
 use crate::printer::Printer;
 use crate::source::revision::Revision;
 use crate::source::saved::SavedSource;
