@@ -5,6 +5,7 @@ use std::io::{self, Write};
 
 use raftkv_base::message::printable;
 use raftkv_client::{Error, HandshakeFailure};
+use raftkv_copy::CopyError;
 
 pub const FAILED: u8 = 1;
 pub const USAGE: u8 = 2;
@@ -39,8 +40,8 @@ pub enum CommandError {
     #[error("{0}")]
     Failed(String),
     /// The command failed after some of its writes were applied.
-    #[error("{done} before this error: {error}. Run the command again")]
-    Partial { done: String, error: Error },
+    #[error("{0}")]
+    Partial(String),
     /// The failure is already printed, for example by a child process. This is its exit code.
     #[error("the command has exited with {0}")]
     Reported(u8),
@@ -77,10 +78,8 @@ impl CommandError {
     }
 
     /// Suggests `--from` if the error says that the wanted revision or time is compacted.
-    pub fn suggest_backups(error: impl Into<Self>) -> Self {
-        let error = error.into();
-        let CommandError::Client(Error::Compacted(why)) = error else { return error };
-        Error::Compacted(format!("{why}. For older revisions, add --from with the URL of the backups").into()).into()
+    pub fn suggest_backups(error: Error) -> Self {
+        raftkv_copy::suggest_backups(error).into()
     }
 
     /// Adds advice to the error for a denied request.
@@ -106,7 +105,7 @@ impl CommandError {
             | CommandError::Backup(_)
             | CommandError::Runtime(_) => NOT_APPLIED,
             // Of the client's errors, only `Unknown` is left. Printing can fail after a write.
-            CommandError::Client(_) | CommandError::Partial { .. } | CommandError::Output(_) => UNKNOWN,
+            CommandError::Client(_) | CommandError::Partial(_) | CommandError::Output(_) => UNKNOWN,
         }
     }
 }
@@ -120,6 +119,30 @@ impl From<raftkv_tls::Error> for CommandError {
 impl From<raftkv_backup::Error> for CommandError {
     fn from(error: raftkv_backup::Error) -> Self {
         CommandError::Backup(Box::new(error))
+    }
+}
+
+impl From<CopyError> for CommandError {
+    fn from(error: CopyError) -> Self {
+        match error {
+            CopyError::Client(error) => CommandError::Client(error),
+            CopyError::Usage(why) => CommandError::Usage(why),
+            CopyError::Failed(why) => CommandError::Failed(why),
+            CopyError::Partial { .. } => CommandError::Partial(error.to_string()),
+            CopyError::File(why) => CommandError::File(why),
+            CopyError::Backup(error) => CommandError::Backup(error),
+            CopyError::Output(error) => CommandError::Output(error),
+        }
+    }
+}
+
+/// Returns a failure of the printer to a library, which hands it back as [`CopyError::Output`].
+impl From<CommandError> for io::Error {
+    fn from(error: CommandError) -> Self {
+        match error {
+            CommandError::Output(error) => error,
+            error => io::Error::other(error),
+        }
     }
 }
 

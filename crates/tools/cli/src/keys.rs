@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use raftkv_client::{Client, Error, Range};
+use raftkv_copy::source::{MomentArg, Source};
 
 use crate::error::{CommandError, Result, warn};
 use crate::printer::escape_line;
@@ -103,6 +104,35 @@ pub fn looks_like_prefix(name: &[u8]) -> bool {
 pub fn suggest_narrowing(error: impl Into<CommandError>, prefix: Option<&str>) -> CommandError {
     let advice = if prefix.is_none() { "; add --prefix with a prefix that the user may read and write" } else { "" };
     CommandError::advise_if_forbidden(error, advice)
+}
+
+/// Warns about the `empty` ranges, which matched no key. Fails if no selected range matched.
+pub async fn check_empty(
+    client: &Client,
+    source: &Source,
+    at: Option<&MomentArg>,
+    empty: &[Range],
+    selected_count: usize,
+) -> Result<()> {
+    for range in empty {
+        match range {
+            Range::Key(key) => {
+                // The user may have forgotten --prefix.
+                let under_prefix = source.read(client, at, &[Range::Prefix(key.clone())]).await;
+                let was_prefix = under_prefix.is_ok_and(|found| !found.entries.is_empty());
+                let is_prefix = source.from.is_none() && is_prefix(client, key).await;
+                warn_no_match(key, was_prefix || is_prefix);
+            }
+            Range::Prefix(prefix) if !prefix.is_empty() => warn_empty_prefix(prefix),
+            // An empty store is not a mistake in the selection.
+            Range::Prefix(_) | Range::Between { .. } => return Ok(()),
+        }
+    }
+    if empty.len() == selected_count {
+        Err(CommandError::failed("no keys match; check the key names and prefixes"))
+    } else {
+        Ok(())
+    }
 }
 
 /// Says that no key starts with a prefix.

@@ -5,16 +5,16 @@ mod arguments;
 mod client;
 mod commands;
 mod confirm;
+mod differences;
 mod endpoints;
 mod error;
-mod files;
 mod habits;
 mod help;
 mod keys;
 pub mod load_generator;
+mod observer;
 mod password;
 mod printer;
-mod reconcile;
 mod security;
 mod source;
 

@@ -19,6 +19,7 @@ use raftkv_backup::{
 };
 use raftkv_client::Client;
 use raftkv_config::kind::Declare;
+use raftkv_copy::source::own_timeline;
 use raftkv_log::{SNAPSHOT_MAGIC, WalError};
 use raftkv_store::moment::Time;
 use serde_json::json;
@@ -28,7 +29,6 @@ use super::private_output::make_stdout_private;
 use super::signals::until_signal;
 use super::{ClientCommand, CommandError, Printer, Result};
 use crate::error::warn;
-use crate::source::own_timeline;
 
 const EXAMPLES: &str = "\
 The backup contains all leases and every write that was acknowledged before it began. It does not block writes. An

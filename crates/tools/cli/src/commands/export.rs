@@ -1,29 +1,28 @@
 //! `raftkv export`.
 
-use std::fs;
-use std::os::unix::ffi::OsStrExt;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
 use raftkv_base::counted;
 use raftkv_client::{Client, ListEntry, Range};
+use raftkv_copy::export;
+use raftkv_copy::files::mirror::{Counts, Snapshot};
+use raftkv_copy::files::mode::Mode;
+use raftkv_copy::source::MomentArg;
+use raftkv_copy::source::json_lines::LineEncoder;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::export_etcd::EtcdExport;
-use super::files_output::{ModeFlag, print_notices};
+use super::mode_flag::ModeFlag;
 use super::private_output::make_stdout_private;
 use super::signals::until_signal;
 use super::{ClientCommand, CommandError, OutputFormat, Printer, Result};
-use crate::files::adopt::is_ignored;
-use crate::files::mirror::{Counts, Mirror, Origin, Outcome, Snapshot};
-use crate::files::mode::Mode;
-use crate::files::{self, Keys, Value};
-use crate::keys::KeySelection;
-use crate::source;
-use crate::source::json_lines::LineEncoder;
-use crate::source::{MomentArg, SourceArgs};
+use crate::keys::{self, KeySelection};
+use crate::observer::STDERR;
+use crate::source::SourceArgs;
 
 const EXAMPLES: &str = "\
 All keys are from one revision. Bytes that are not UTF-8 are in the fields key_base64 and value_base64. `raftkv import`
@@ -106,30 +105,14 @@ impl ClientCommand for Export {
 
 impl Export {
     async fn write_files(&self, client: &Client, ranges: &[Range], directory: &Path, out: &mut Printer) -> Result<()> {
-        let prefix = files::prefix(ranges)?;
-        let name = directory.display();
-        let has_content =
-            |entries: fs::ReadDir| entries.flatten().any(|entry| !is_ignored(entry.file_name().as_bytes()));
-        if fs::read_dir(directory).is_ok_and(has_content) {
-            return Err(CommandError::File(format!("{name} exists; choose a new or empty directory")));
+        let (source, at, name) = (self.source.open(), self.at.as_ref(), directory.display());
+        let snapshot = export::read_snapshot(client, &source, at, ranges, directory).await?;
+        if snapshot.keys.is_empty() {
+            return keys::check_empty(client, &source, at, ranges, 1).await;
         }
-        let source = self.source.read(client, self.at.as_ref(), ranges).await?.reject_incomplete()?;
-        // An import of the directory with --delete would delete the keys that the source lacks.
-        if !source.scope.ranges().iter().any(|covered| includes(covered, &ranges[0])) {
-            return Err(CommandError::failed("the source does not cover the whole prefix; select a longer one"));
-        }
-        if source.entries.is_empty() {
-            return self.source.check_empty(client, self.at.as_ref(), ranges, 1).await;
-        }
-
-        let mut keys = Keys::new();
-        for ListEntry { key, value, create_revision, .. } in source.entries {
-            keys.insert(key[prefix.len()..].to_vec(), Value { bytes: value.into(), create_revision });
-        }
-        let origin = Origin { prefix: prefix.to_vec(), ..Origin::default() };
-        let snapshot = Snapshot { origin, revision: source.revision, keys };
+        let revision = snapshot.revision;
         let Counts { files, skipped } = write_until_signal(directory.to_owned(), snapshot, self.mode.mode).await?;
-        let json = json!({ "files": files, "skipped": skipped, "revision": source.revision });
+        let json = json!({ "files": files, "skipped": skipped, "revision": revision });
         out.result(&json, &format!("{name}: {}", counted(files, "file")))?;
         match skipped {
             0 => Ok(()),
@@ -139,31 +122,24 @@ impl Export {
 
     async fn print_keys(&self, client: &Client, ranges: Vec<Range>, out: &mut Printer) -> Result<()> {
         make_stdout_private();
-        let at = self.at.as_ref();
+        let (source, at) = (self.source.open(), self.at.as_ref());
         // The ranges in which no key has been found yet.
         let mut empty = ranges.clone();
         let mut encoder = LineEncoder::default();
-        let mut print = |page: Vec<ListEntry>| -> Result<()> {
+        let print = |page: Vec<ListEntry>| -> io::Result<()> {
             empty.retain(|range| !page.iter().any(|entry| range.contains(&entry.key)));
             if out.output() != OutputFormat::Json {
-                return out.entries(&page, false);
+                return Ok(out.entries(&page, false)?);
             }
-            Ok(out.json_lines(page.iter().filter_map(|entry| encoder.push(entry)))?)
+            out.json_lines(page.iter().filter_map(|entry| encoder.push(entry)))
         };
 
         // The last line of the export names the ranges that the export covers completely.
-        let complete = if self.source.from.is_some() {
-            let source = self.source.read(client, at, &ranges).await?.reject_incomplete()?;
-            print(source.entries)?;
-            intersect(&ranges, source.scope.ranges())
-        } else {
-            source::list(client, at, &ranges, print).await.map_err(CommandError::suggest_backups)?;
-            ranges.clone()
-        };
+        let complete = export::visit_pages(client, &source, at, &ranges, print).await?;
         if let Some(line) = encoder.finish(complete) {
             out.json(&line)?;
         }
-        self.source.check_empty(client, at, &empty, ranges.len()).await
+        keys::check_empty(client, &source, at, &empty, ranges.len()).await
     }
 }
 
@@ -173,7 +149,7 @@ async fn write_until_signal(directory: PathBuf, snapshot: Snapshot, mode: Mode) 
     let (tasks, interrupted) = (TaskTracker::new(), CancellationToken::new());
     let stop = interrupted.clone();
     let write = move || {
-        write_directory(&directory, &snapshot, mode, &stop)
+        export::write_directory(&directory, &snapshot, mode, &stop, STDERR)
             .map_err(|error| CommandError::File(format!("cannot write {}: {error}", directory.display())))
     };
     let written = until_signal(async { tasks.spawn_blocking(write).await.expect("the export does not panic") }).await;
@@ -181,47 +157,4 @@ async fn write_until_signal(directory: PathBuf, snapshot: Snapshot, mode: Mode) 
     tasks.close();
     tasks.wait().await;
     written
-}
-
-fn write_directory(
-    directory: &Path,
-    snapshot: &Snapshot,
-    mode: Mode,
-    stop: &CancellationToken,
-) -> Result<Counts, files::Error> {
-    let mut mirror = Mirror::open(directory, mode)?;
-    let outcome = mirror.apply(snapshot, stop);
-    print_notices(&mut mirror);
-    let committed = mirror.commit().or_else(|error| mirror.roll_back().and(Err(error)));
-    let removed = mirror.remove_state();
-    let counts = match outcome? {
-        Outcome::Applied { counts, .. } => counts,
-        Outcome::EmptyOtherOrigin => Counts { files: 0, skipped: snapshot.keys.len() },
-    };
-    committed.and(removed)?;
-    Ok(counts)
-}
-
-/// Returns the keys and the prefixes that both lists cover.
-fn intersect(ones: &[Range], others: &[Range]) -> Vec<Range> {
-    let mut common = Vec::new();
-    for one in ones {
-        for other in others {
-            if includes(other, one) {
-                common.push(one.clone());
-            } else if includes(one, other) {
-                common.push(other.clone());
-            }
-        }
-    }
-    common
-}
-
-/// Returns whether `outer` has all keys of `inner`. An export selects only keys and prefixes.
-fn includes(outer: &Range, inner: &Range) -> bool {
-    match inner {
-        Range::Key(key) => outer.contains(key),
-        Range::Prefix(prefix) => matches!(outer, Range::Prefix(_)) && outer.contains(prefix),
-        Range::Between { .. } => false,
-    }
 }

@@ -7,6 +7,7 @@ use clap::Args;
 use raftkv_backup::{PartialFile, Recipients, etcd_snapshot, restore};
 use raftkv_base::message::quote_path;
 use raftkv_client::Client;
+use raftkv_copy::source::MomentArg;
 use raftkv_data_dir::member_directory::find_store;
 use raftkv_store::backup::{PasswordHash, State};
 
@@ -15,7 +16,7 @@ use super::private_output::make_stdout_private;
 use super::{CommandError, Printer, Result};
 use crate::error::{warn, warn_in_lines};
 use crate::password::PasswordSource;
-use crate::source::{MomentArg, SourceArgs};
+use crate::source::SourceArgs;
 
 #[derive(Debug, Default, PartialEq, Args)]
 #[command(next_help_heading = "With --format etcd")]
@@ -61,7 +62,7 @@ impl EtcdExport {
         let state = match (&source.from, at) {
             (Some(url), _) => {
                 check_stopped(url.as_ref())?;
-                source.access.read_state(url, at).await?
+                source.open().access.read_state(url, at).await?
             }
             (None, None) => {
                 let (backup, _) = download(client, None, &Recipients::default()).await?;

@@ -2,10 +2,11 @@
 
 use clap::Args;
 use raftkv_client::{Client, Found, Range};
+use raftkv_copy::source::MomentArg;
 
 use super::{ClientCommand, CommandError, Printer, Result};
 use crate::keys;
-use crate::source::{MomentArg, SourceArgs};
+use crate::source::SourceArgs;
 
 /// Print the value of a key
 #[derive(Debug, Args)]
@@ -33,17 +34,18 @@ impl ClientCommand for Get {
     const ALLOWS_TRUNCATION: bool = true;
 
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
+        let source = self.source.open();
         if self.prefix {
             let ranges = [Range::Prefix(self.key.clone().into())];
-            let contents = self.source.read(client, self.at.as_ref(), &ranges).await?.reject_incomplete()?;
+            let contents = source.read(client, self.at.as_ref(), &ranges).await?.reject_incomplete()?;
             if contents.entries.is_empty() {
                 keys::warn_empty_prefix(self.key.as_bytes());
             }
             return out.entries(&contents.entries, false);
         }
-        let found = if self.source.from.is_some() {
+        let found = if source.from.is_some() {
             let range = Range::Key(self.key.clone().into());
-            let mut contents = self.source.read(client, self.at.as_ref(), &[range]).await?.reject_incomplete()?;
+            let mut contents = source.read(client, self.at.as_ref(), &[range]).await?.reject_incomplete()?;
             contents.entries.pop().map(|entry| Found { value: entry.value.into(), revision: entry.mod_revision })
         } else if let Some(at) = &self.at {
             client.get_at(&self.key, &at.text).await.map_err(CommandError::suggest_backups)?

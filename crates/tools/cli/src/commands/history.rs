@@ -5,16 +5,17 @@ use std::ffi::OsString;
 use clap::Args;
 use raftkv_base::rare_paths::Threshold;
 use raftkv_client::{Change, Client, Error, KeyVersion, ListEntry, OldestMoment, Range};
+use raftkv_copy::source::{self, MomentArg};
 use raftkv_store::PastChange;
 use raftkv_store::moment::Time;
 use serde_json::json;
 
 use super::{ClientCommand, CommandError, Printer, Result};
 use crate::error::warn;
+use crate::keys;
 use crate::keys::OneKey;
 use crate::printer::{escape_line, set_bytes};
-use crate::source::{BackupAccess, MomentArg};
-use crate::{keys, source};
+use crate::source::BackupArgs;
 
 const EXAMPLES: &str = "\
 Each line has the revision, the time, the user, the change (put, delete or expire), the key and the new value. The user
@@ -53,7 +54,7 @@ pub struct History {
     from: Option<OsString>,
 
     #[command(flatten, next_help_heading = "Backups")]
-    access: BackupAccess,
+    access: BackupArgs,
 }
 
 impl ClientCommand for History {
@@ -68,10 +69,10 @@ impl ClientCommand for History {
         let mut is_empty = true;
         let visit = |change| {
             is_empty = false;
-            print(out, &convert(&change))
+            Ok(print(out, &convert(&change))?)
         };
         let since = self.since.map(|since| since.moment);
-        self.access.visit_changes(&url, since, limit, &|key| range.contains(key), visit).await?;
+        self.access.open().visit_changes(&url, since, limit, &|key| range.contains(key), visit).await?;
         if is_empty {
             let hint =
                 if matches!(range, Range::Key(_)) { "; for the keys that start with it, add --prefix" } else { "" };

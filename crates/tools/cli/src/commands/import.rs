@@ -1,19 +1,21 @@
 //! `raftkv import`.
 
-use std::ffi::{OsStr, OsString};
-use std::path::{Path, PathBuf};
+use std::ffi::OsString;
+use std::path::PathBuf;
 
 use clap::Args;
 use raftkv_base::counted;
-use raftkv_base::message::flag_with_value;
 use raftkv_client::{Client, Range};
+use raftkv_copy::files;
+use raftkv_copy::files::push::Push;
+use raftkv_copy::import::{KeyImport, loses_values};
+use raftkv_copy::reconcile::{Guarantee, Reconcile};
 
-use super::{ClientCommand, CommandError, Printer, Result};
-use crate::error::warn;
-use crate::files::push::Push;
-use crate::reconcile::{Guarantee, Plan, Reconcile, ReconcileOptions};
-use crate::source::{BackupAccess, Completeness, Contents, backup_status};
-use crate::{files, keys};
+use super::{ClientCommand, Printer, Result};
+use crate::differences::DifferenceArgs;
+use crate::keys;
+use crate::observer::STDERR;
+use crate::source::{BackupArgs, Completeness};
 
 const EXAMPLES: &str = "\
 The cluster at --endpoints receives the keys that differ from the source. Up to 2,000 keys and 4 MB change atomically.
@@ -71,13 +73,13 @@ pub struct Import {
     delete: bool,
 
     #[command(flatten)]
-    options: ReconcileOptions,
+    differences: DifferenceArgs,
 
     #[command(flatten)]
     completeness: Completeness,
 
     #[command(flatten, next_help_heading = "Backups")]
-    access: BackupAccess,
+    access: BackupArgs,
 }
 
 impl ClientCommand for Import {
@@ -85,12 +87,16 @@ impl ClientCommand for Import {
         let ranges = [Range::Prefix(self.prefix.clone().unwrap_or_default().into_bytes())];
         let (source, guarantee) = match (&self.files, &self.source) {
             (Some(directory), _) => {
-                self.options.use_for_files();
+                self.differences.use_for_files();
                 let (prefix, includes_ignored) = (files::prefix(&ranges)?, self.include_ignored);
-                let push = Push { client, directory, prefix, options: &self.options, includes_ignored };
+                let push = Push { client, directory, prefix, options: &self.differences.options(), includes_ignored };
                 (push.read().await?, Guarantee::WholeRange { allows_split: self.allow_non_atomic })
             }
-            (None, Some(url)) => (self.read_keys(url, &ranges).await?, Guarantee::EachKey),
+            (None, Some(url)) => {
+                let allows_incomplete = self.completeness.allow_incomplete;
+                let import = KeyImport { access: self.access.open(), url, allows_incomplete, deletes: self.delete };
+                (import.read(&ranges).await?, Guarantee::EachKey)
+            }
             (None, None) => unreachable!("clap requires one of them"),
         };
         let reconcile = Reconcile {
@@ -100,73 +106,22 @@ impl ClientCommand for Import {
             deletes: self.delete,
             guarantee,
             saved: None,
-            options: &self.options,
+            options: &self.differences.options(),
+            observer: STDERR,
         };
+        let mut report = self.differences.report(out);
         // A dry run ends here.
-        let plan = reconcile.plan(out).await.map_err(|error| keys::suggest_narrowing(error, self.prefix.as_deref()))?;
-        let Some(plan) = plan else { return Ok(()) };
-        reconcile.check_permissions(out, &plan).await?;
+        let planned = reconcile.plan(&mut report).await;
+        let Some(plan) = planned.map_err(|error| keys::suggest_narrowing(error, self.prefix.as_deref()))? else {
+            return Ok(());
+        };
+        reconcile.check_permissions(&mut report, &plan).await?;
         if plan.has_deletions {
-            reconcile.confirm(&plan)?;
+            self.differences.confirm(plan.counts)?;
         } else if loses_values(client, &plan).await? {
             let values = counted(plan.counts.updated, "value");
-            self.options.confirmation.ask(&format!("overwriting {values} that cannot be brought back"))?;
+            self.differences.confirmation.ask(&format!("overwriting {values} that cannot be brought back"))?;
         }
-        reconcile.apply(out, plan).await
+        Ok(reconcile.apply(&mut report, plan).await?)
     }
-}
-
-impl Import {
-    async fn read_keys(&self, url: &OsStr, ranges: &[Range]) -> Result<Contents> {
-        let name = url.to_string_lossy();
-        if name.starts_with("http://") || name.starts_with("https://") {
-            return Err(CommandError::usage(
-                "the source is the URL of a server, but import reads only files. Create one with `etcdctl snapshot \
-                 save FILE` or `raftkv export > FILE`",
-            ));
-        }
-        let source = self.access.read(url, None, ranges).await.map_err(|error| suggest_files(error, url))?;
-        self.completeness.check(&source)?;
-        if source.entries.is_empty() && !self.delete {
-            return Err(CommandError::failed("no key matches in the source; check the source and --prefix"));
-        } else if source.entries.is_empty() {
-            warn(
-                "warning: no key matches in the source, so --delete deletes the cluster's keys under --prefix, or \
-                 in the whole store without --prefix",
-            );
-        }
-        warn(
-            "an import copies only keys and values, without versions, revisions, creation order, leases, leased keys, \
-             users or roles. For an exact copy, use `raftkv restore`",
-        );
-        if source.is_etcd {
-            warn(
-                "warning: restart etcd's clients, so that they list their keys again. The import changes the \
-                 revisions, so resumed watches would silently miss changes",
-            );
-        }
-        Ok(source)
-    }
-}
-
-/// Returns whether the import overwrites values that neither the history nor backups will have.
-async fn loses_values(client: &Client, plan: &Plan<'_>) -> Result<bool> {
-    if plan.counts.updated == 0 || plan.reversible_to.is_some() {
-        return Ok(false);
-    }
-    let backups = backup_status(&client.status().await?)?;
-    Ok(!backups.is_some_and(|backups| backups.record.is_working()))
-}
-
-/// Suggests `--files` if the source is a local directory without backups.
-fn suggest_files(error: CommandError, source: &OsStr) -> CommandError {
-    let CommandError::Backup(cause) = &error else { return error };
-    let directory = Path::new(source);
-    if !matches!(**cause, raftkv_backup::Error::NoBackups(_)) || !directory.is_dir() {
-        return error;
-    }
-    CommandError::File(format!(
-        "{error}. To import each file of the directory as a key, use {} with a --prefix",
-        flag_with_value("--files", directory)
-    ))
 }

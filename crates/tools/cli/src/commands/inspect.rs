@@ -12,13 +12,13 @@ use raftkv_backup::fetch::BackupVerification;
 use raftkv_backup::inspect::{InspectionReport, inspect};
 use raftkv_backup::{Coverage, FileName, Location, is_hour_directory};
 use raftkv_base::counted;
+use raftkv_copy::source;
 use raftkv_data_dir::member_directory::find_store;
 
 use crate::client::block_on;
 use crate::error::{CommandError, FAILED, Result, printed};
 use crate::printer::{OutputFormat, Printer, describe};
-use crate::source;
-use crate::source::BackupAccess;
+use crate::source::BackupArgs;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -50,7 +50,7 @@ pub struct Inspect {
     keys: bool,
 
     #[command(flatten)]
-    access: BackupAccess,
+    access: BackupArgs,
 }
 
 impl Inspect {
@@ -71,7 +71,7 @@ impl Inspect {
     /// Verifies all files at a location, and loads the newest state that they can restore.
     async fn inspect_backups(&self, location: &Location) -> Result<InspectionReport> {
         let directory = env::temp_dir();
-        let fetch = self.access.prepare(None, &directory)?;
+        let fetch = self.access.open().prepare(None, &directory)?;
         let Some(verification) = fetch.verify_all(location).await? else {
             return Ok(fetch.verify_file(location).await?);
         };

@@ -7,13 +7,13 @@ use clap::Args;
 use indicatif::ProgressBar;
 use raftkv_base::rare_paths::Threshold;
 use raftkv_client::{Client, Range};
+use raftkv_copy::source::{MomentArg, PAGE_KEYS};
 use raftkv_store::state::KEY_OVERHEAD_BYTES;
 use serde_json::json;
 
 use super::{ClientCommand, Printer, Result};
 use crate::keys;
 use crate::printer::{describe_name, escape_line};
-use crate::source::{MomentArg, PAGE_KEYS};
 
 const PAGE_NAMES: Threshold = Threshold { normal: 1000, tiny: 2 };
 

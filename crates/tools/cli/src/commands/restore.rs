@@ -13,6 +13,7 @@ use raftkv_base::FileLock;
 use raftkv_base::message::quote;
 use raftkv_base::typed_path;
 use raftkv_config::CLUSTER_DEFAULT;
+use raftkv_copy::source::MomentArg;
 use raftkv_data_dir::etcd_directory::{MEMBER, OLD, RENAMED};
 use raftkv_data_dir::{etcd_directory, member_directory};
 use raftkv_log::{Member, MemberId, PeerUrl};
@@ -20,7 +21,7 @@ use raftkv_store::backup::State;
 
 use crate::client::block_on;
 use crate::error::{CommandError, Result, succeed, warn};
-use crate::source::{BackupAccess, MomentArg};
+use crate::source::BackupArgs;
 
 const EXAMPLES: &str = "\
 The new cluster has one member and a new cluster ID. No flags need to change:
@@ -110,7 +111,7 @@ pub struct Restore {
     keep_revision: bool,
 
     #[command(flatten)]
-    access: BackupAccess,
+    access: BackupArgs,
 
     #[command(flatten)]
     new_cluster: NewCluster,
@@ -163,7 +164,8 @@ impl Restore {
         // Downloads are as large as the store, so they belong on its disk.
         let member = self.data_dir.join(MEMBER);
         let downloads = if member_directory::is_pinned(&member) { &member } else { &self.data_dir };
-        let chain = block_on(self.access.fetch(&location, self.to.as_ref(), downloads));
+        let access = self.access.open();
+        let chain = block_on(async { Ok(access.fetch(&location, self.to.as_ref(), downloads).await?) });
         let chain = chain.map_err(CommandError::failed)?;
         let source = &chain.backup;
         let own = only_member();

@@ -1,16 +1,19 @@
 //! `raftkv revert`.
 
 use clap::{ArgGroup, Args};
-use raftkv_client::{Client, Error, Range};
-use raftkv_store::Moment;
+use raftkv_client::Client;
+use raftkv_copy::reconcile::hints::Selection;
+use raftkv_copy::reconcile::{Guarantee, Reconcile};
+use raftkv_copy::revert;
+use raftkv_copy::source::MomentArg;
+use raftkv_copy::source::saved::SavedSource;
 
-use super::{ClientCommand, CommandError, Printer, Result};
+use super::{ClientCommand, Printer, Result};
+use crate::differences::DifferenceArgs;
 use crate::error::warn;
-use crate::keys::KeySelection;
-use crate::reconcile::hints::Selection;
-use crate::reconcile::{Guarantee, Reconcile, ReconcileOptions};
-use crate::source::saved::SavedSource;
-use crate::source::{Completeness, Contents, MomentArg, SourceArgs};
+use crate::keys::{self, KeySelection};
+use crate::observer::STDERR;
+use crate::source::{Completeness, SourceArgs};
 
 const EXAMPLES: &str = "\
 Shows the differences, asks for confirmation, and writes only the keys that differ. It also deletes the keys that were
@@ -45,7 +48,7 @@ pub struct Revert {
     to: Option<MomentArg>,
 
     #[command(flatten)]
-    options: ReconcileOptions,
+    differences: DifferenceArgs,
 
     #[command(flatten)]
     completeness: Completeness,
@@ -55,46 +58,41 @@ pub struct Revert {
 }
 
 impl ClientCommand for Revert {
-    async fn send(mut self, client: &Client, out: &mut Printer) -> Result<()> {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let ranges = self.keys.ranges()?;
-        self.source.select_own_backups(client).await?;
-        let source = self.read_source(client, &ranges).await?;
-        self.completeness.check(&source)?;
-
-        // A range that has no keys in the source or in the cluster is probably a typo.
-        let mut empty = Vec::new();
-        for range in &ranges {
-            let is_in_source = source.entries.iter().any(|entry| range.contains(&entry.key));
-            if !is_in_source && client.count(range).await? == 0 {
-                empty.push(range.clone());
-            }
-        }
-        self.source.check_empty(client, self.to.as_ref(), &empty, ranges.len()).await?;
+        let mut source = self.source.open();
+        source.select_own_backups(client).await?;
+        let wanted = revert::read_keys(client, &source, self.to.as_ref(), &ranges).await?;
+        wanted.check_complete(self.completeness.allow_incomplete)?;
+        let empty = revert::empty_ranges(client, &wanted, &ranges).await?;
+        keys::check_empty(client, &source, self.to.as_ref(), &empty, ranges.len()).await?;
 
         if self.to.is_some() {
             // To repeat the revert, the user needs the revision: `--to 10m` moves with the clock.
-            warn(format_args!("reverting to revision {}", source.revision));
+            warn(format_args!("reverting to revision {}", wanted.revision));
         }
-        let saved = SavedSource::locate(client, "revert", source.revision, &ranges).await?;
+        let saved = SavedSource::locate(client, "revert", wanted.revision, &ranges, STDERR).await?;
         let reconcile = Reconcile {
             client,
             ranges: &ranges,
-            source: &source,
+            source: &wanted,
             deletes: true,
             guarantee: Guarantee::EachKey,
-            saved: self.source.from.is_none().then_some(&saved),
-            options: &self.options,
+            saved: source.from.is_none().then_some(&saved),
+            options: &self.differences.options(),
+            observer: STDERR,
         };
+        let mut report = self.differences.report(out);
         // A dry run ends here.
-        let Some(plan) = reconcile.plan(out).await? else { return Ok(()) };
+        let Some(plan) = reconcile.plan(&mut report).await? else { return Ok(()) };
         if plan.counts.total() > 0 {
-            reconcile.check_permissions(out, &plan).await?;
-            reconcile.confirm(&plan)?;
+            reconcile.check_permissions(&mut report, &plan).await?;
+            self.differences.confirm(plan.counts)?;
             if let Some(revision) = plan.reversible_to {
                 warn(format_args!("to undo this, run `{}`", self.way_back(revision)));
             }
         }
-        reconcile.apply(out, plan).await
+        Ok(reconcile.apply(&mut report, plan).await?)
     }
 }
 
@@ -102,19 +100,6 @@ impl Revert {
     /// Returns the command that reverts the same keys to `revision`.
     fn way_back(&self, revision: u64) -> String {
         let selection = Selection { names: self.keys.names.clone(), are_prefixes: self.keys.prefix };
-        selection.revert(revision, &self.options.selecting_flags())
-    }
-
-    /// Reads the keys at the target moment. If an interrupted revert has pushed that revision out
-    /// of the history, they come from its file.
-    async fn read_source(&self, client: &Client, ranges: &[Range]) -> Result<Contents> {
-        let read = self.source.read(client, self.to.as_ref(), ranges).await;
-        if let Err(CommandError::Client(Error::Compacted(_))) = read
-            && let Some(MomentArg { moment: Moment::Revision(revision), .. }) = self.to
-            && let Some(entries) = SavedSource::locate(client, "revert", revision, ranges).await?.load()?
-        {
-            return Ok(Contents::whole(entries, revision));
-        }
-        read
+        selection.revert(revision, &self.differences.options().selecting_flags())
     }
 }

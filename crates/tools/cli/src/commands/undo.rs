@@ -1,15 +1,16 @@
 //! `raftkv undo`.
 
 use clap::Args;
-use raftkv_client::{Client, Error, Range};
+use raftkv_client::{Client, Range};
+use raftkv_copy::reconcile::undo::{self, UndoOptions};
+use raftkv_copy::source::revision::Revision;
+use raftkv_copy::source::saved::SavedSource;
 
-use super::{ClientCommand, CommandError, Printer, Result};
+use super::{ClientCommand, Printer, Result};
+use crate::differences::DifferenceArgs;
 use crate::keys;
-use crate::reconcile::undo;
-use crate::reconcile::undo::UndoOptions;
+use crate::observer::STDERR;
 use crate::source::SourceArgs;
-use crate::source::revision::Revision;
-use crate::source::saved::SavedSource;
 
 const EXAMPLES: &str = "\
 Shows the differences, asks for confirmation, and then writes. It writes nothing if a key has changed again since (even
@@ -36,40 +37,34 @@ pub struct Undo {
     #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
     prefix: Option<String>,
 
+    /// Leave out the keys that have changed again since the revision, and undo the rest
+    #[arg(long)]
+    exclude_changed: bool,
+
     #[command(flatten)]
-    options: UndoOptions,
+    differences: DifferenceArgs,
 
     #[command(flatten)]
     source: SourceArgs,
 }
 
 impl ClientCommand for Undo {
-    async fn send(mut self, client: &Client, out: &mut Printer) -> Result<()> {
-        self.source.select_own_backups(client).await?;
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
+        let mut source = self.source.open();
+        source.select_own_backups(client).await?;
         let range = Range::Prefix(self.prefix.clone().unwrap_or_default().into_bytes());
         let page = client.list(&range, true, None, 1, None).await;
         let newest = page.map_err(|error| keys::suggest_narrowing(error, self.prefix.as_deref()))?.revision;
-        let saved = SavedSource::locate(client, "undo", self.revision, std::slice::from_ref(&range)).await?;
-        let revision = match &self.source.from {
-            Some(url) => Revision::from_backups(client, &self.source.access, url, range, self.revision).await?,
-            // Check this in the client. The history is read from the previous revision on, so the
-            // server's error would name that revision instead of the user's.
-            None if self.revision > newest => {
-                let why = format!(
-                    "revision {} is in the future; the newest is {newest}, see `raftkv history`",
-                    self.revision
-                );
-                return Err(Error::Rejected(why.into()).into());
-            }
-            None => Revision::from_history(client, range, &saved).await?,
-        };
-        if revision.keys.is_empty() {
-            return Err(CommandError::Failed(format!(
-                "no key matches in revision {}; check the revision and any --prefix with `raftkv history`",
-                self.revision
-            )));
-        }
-        let (prefix, from) = (self.prefix.as_deref(), self.source.from.as_deref());
-        undo::Undo { client, options: &self.options, prefix, from, saved: &saved }.run(out, revision).await
+        let saved = SavedSource::locate(client, "undo", self.revision, std::slice::from_ref(&range), STDERR).await?;
+        let revision = Revision::read(client, &source, range, &saved, newest).await?;
+
+        let options = UndoOptions { exclude_changed: self.exclude_changed, common: self.differences.options() };
+        let (prefix, from) = (self.prefix.as_deref(), source.from.as_deref());
+        let undo = undo::Undo { client, options: &options, prefix, from, saved: &saved, observer: STDERR };
+        let mut report = self.differences.report(out);
+        // A dry run ends here.
+        let Some(previewed) = undo.plan(&mut report, revision).await? else { return Ok(()) };
+        self.differences.confirm(previewed.counts)?;
+        Ok(undo.apply(&mut report, previewed).await?)
     }
 }

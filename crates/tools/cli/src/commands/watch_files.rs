@@ -1,37 +1,27 @@
 //! `raftkv watch --files`: keeps a directory equal to a prefix, and runs a command after each change.
-//!
-//! Two loops run side by side. The first applies the watch's events to a snapshot in memory. The
-//! second hands the latest snapshot to the [`Updater`], and so combines the changes that arrive
-//! meanwhile.
-
-mod updater;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use raftkv_base::counted;
 use raftkv_base::message::quote;
-use raftkv_base::{Backoff, counted};
-use raftkv_client::{Client, Error, Range, Update};
+use raftkv_client::{Client, Error, Range};
+use raftkv_copy::files;
+use raftkv_copy::files::mirror::{Mirror, Origin, Snapshot};
+use raftkv_copy::files::updater::{Failure, Updater};
+use raftkv_copy::files::watcher::{self, apply};
 use raftkv_process::ProcessGroup;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::sleep;
 
-use self::updater::{Failure, Updater};
-use super::files_output::ModeFlag;
+use super::mode_flag::ModeFlag;
 use super::{CommandError, Result};
 use crate::client::next_update;
-use crate::error::{warn, without_outcome};
-use crate::files::mirror::{Mirror, Origin, Snapshot};
-use crate::files::{self, Value};
+use crate::error::without_outcome;
+use crate::observer::STDERR;
 use crate::security::Security;
-
-/// The pauses before a failed update or command is retried. A new change ends the pause.
-const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
-
-/// How often `--once` looks whether another watcher has finished its update.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Files")]
@@ -69,30 +59,26 @@ impl WatchFiles {
     ) -> Result<()> {
         let prefix = files::prefix(std::slice::from_ref(&source.range))?;
         let mirror = self.open(directory, source.client.current_timeout()).await?;
-        let mut updater = Updater::new(mirror, directory, self.check.as_deref(), command, running);
+        let mut updater = Updater::new(mirror, directory, self.check.as_deref(), command, running, STDERR);
         if self.once {
             return update_once(&mut updater, directory, source.read(prefix).await).await;
         }
         let (snapshots, latest) = watch::channel(Snapshot::default());
         tokio::select! {
             failed = source.follow(prefix, snapshots) => failed,
-            error = keep_updating(&mut updater, directory, latest) => Err(error),
+            error = watcher::keep_updating(&mut updater, latest) => Err(unusable(directory, &error)),
         }
     }
 
-    /// Locks the directory. With `--once`, waits up to `patience` for another watcher to make it whole.
-    async fn open(&self, directory: &Path, patience: Duration) -> Result<Mirror> {
-        let deadline = Instant::now() + patience;
-        loop {
-            match Mirror::open(directory, self.mode.mode) {
-                Ok(mirror) => return Ok(mirror),
-                Err(files::Error::Busy { is_whole: true }) if self.once => {
-                    return Err(stale(directory, "another `raftkv watch` is using it"));
-                }
-                Err(files::Error::Busy { .. }) if self.once && Instant::now() < deadline => sleep(POLL_INTERVAL).await,
-                Err(error) => return Err(unusable(directory, &error)),
+    /// Locks the directory. With `--once`, waits up to `timeout` for another watcher to make it whole.
+    async fn open(&self, directory: &Path, timeout: Duration) -> Result<Mirror> {
+        let patience = if self.once { timeout } else { Duration::ZERO };
+        watcher::open(directory, self.mode.mode, patience).await.map_err(|error| match error {
+            files::Error::Busy { is_whole: true } if self.once => {
+                stale(directory, "another `raftkv watch` is using it")
             }
-        }
+            error => unusable(directory, &error),
+        })
     }
 }
 
@@ -135,43 +121,6 @@ async fn update_once(updater: &mut Updater<'_>, directory: &Path, snapshot: Resu
     Err(if is_whole { stale(directory, &without_outcome(&error)) } else { error })
 }
 
-/// Handles each new snapshot, and retries what has failed. Returns only if the directory is unusable.
-async fn keep_updating(
-    updater: &mut Updater<'_>,
-    directory: &Path,
-    mut latest: watch::Receiver<Snapshot>,
-) -> CommandError {
-    let mut backoff = RETRY;
-    let mut retry_delay = None;
-    let mut is_update_due = false;
-    loop {
-        if let Ok(changed) = timeout(retry_delay.unwrap_or(Duration::MAX), latest.changed()).await {
-            changed.expect("the sender lives as long as this loop");
-            is_update_due = true;
-            backoff.reset();
-        }
-        let mut failure = None;
-        if is_update_due {
-            let snapshot = latest.borrow_and_update().clone();
-            match updater.update(snapshot).await {
-                Ok(_) => {}
-                Err(Failure::Refused(error)) => return unusable(directory, &error),
-                Err(Failure::Rejected(why)) => warn(format_args!("warning: {why}")),
-                Err(Failure::Temporary(why)) => failure = Some(why),
-            }
-            is_update_due = failure.is_some();
-        }
-        if failure.is_none() {
-            failure = updater.run_command().await.err();
-        }
-        retry_delay = failure.map(|why| {
-            let delay = backoff.next_delay();
-            warn(format_args!("{why}; retrying in {delay:?}"));
-            delay
-        });
-    }
-}
-
 /// The keys to watch.
 pub struct KeySource<'a> {
     pub client: &'a Client,
@@ -204,22 +153,4 @@ impl KeySource<'_> {
         }
         Ok(latest.borrow().clone())
     }
-}
-
-/// Returns `false` if the update only lists the known keys again, as after a lost connection. That is
-/// no push, and must not bring rejected files back.
-fn apply(snapshot: &mut Snapshot, origin: Origin, update: Update) -> bool {
-    let mut is_new = !update.is_reset || snapshot.origin != origin;
-    for event in update.events {
-        let Some(name) = event.key.strip_prefix(&origin.prefix[..]) else { continue };
-        let value = event.put.map(|put| Value { bytes: put.value.into(), create_revision: put.create_revision });
-        is_new |= snapshot.keys.get(name) != value.as_ref();
-        match value {
-            Some(value) => snapshot.keys.insert(name.to_vec(), value),
-            None => snapshot.keys.remove(name),
-        };
-    }
-    snapshot.origin = origin;
-    snapshot.revision = update.revision;
-    is_new
 }

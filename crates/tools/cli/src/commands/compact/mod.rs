@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use clap::Args;
 use raftkv_client::{Client, Condition, Error, Range};
+use raftkv_copy::source::MomentArg;
 use raftkv_store::moment;
 use serde_json::json;
 
 use self::erase::Erasure;
 use super::{ClientCommand, CommandError, Printer, Result};
-use crate::source::MomentArg;
 
 const EXAMPLES: &str = "\
 This frees the space of replaced and deleted values. Older revisions can then be read or reverted only from backups.

@@ -9,10 +9,9 @@ use raftkv_backup::BackupStatus;
 use raftkv_base::counted;
 use raftkv_base::message::quote;
 use raftkv_client::{Finding, SettingStatus, Status};
+use raftkv_copy::source::backup_status;
 use raftkv_diagnosis::Verdict;
 use raftkv_store::moment::Time;
-
-use crate::source::backup_status;
 
 /// Returns what an operator should act on, from the `/status` of these members of one cluster.
 pub fn needing_attention(statuses: &[&Status]) -> Vec<String> {
