@@ -12,7 +12,7 @@ pub use crate::command::{
     Proof, ROOT, VALUE_BYTES_MAX, is_valid_name,
 };
 pub use crate::service::Error as ServiceError;
-pub use crate::service::backup_source::BackupSource;
+pub use crate::service::backups::BackupSource;
 pub use crate::state::{
     Auth, InvalidSnapshot, Journal, JournalCopy, JournalExtent, KeyValue, Lease, PastChange, Permissions, Requirement,
     Revisions, SnapshotCopy, State, StateBuilder, read_corrupt, read_key_count, read_revision, read_snapshot,

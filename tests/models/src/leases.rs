@@ -9,7 +9,7 @@
 //! here, because a clock that stands still only makes a lease end later. For the same reason, the
 //! model has no grace period.
 //!
-//! `docs/design/store.md` has the design, and `crates/store/src/service/renewals/` the
+//! `docs/design/store.md` has the design, and `crates/store/src/service/leases/` the
 //! code.
 
 use stateright::{Model, Property};

@@ -18,13 +18,13 @@
 //! |---|---|---|
 //! | Connections | file descriptors | `support/net/src/limits.rs` |
 //! | Client budget | memory of requests and responses | `config/src/shares.rs` |
-//! | Batch of a pipeline | time of one command | `store/src/service/operations/pipeline.rs` |
-//! | Size of a value | clients that read it | `store/src/service/operations/writes.rs` |
+//! | Batch of a pipeline | time of one command | `store/src/service/pipeline/mod.rs` |
+//! | Size of a value | clients that read it | `store/src/service/writes/checks.rs` |
 //! | Keys of a range deletion | memory of the history | `store/src/service/limits/deletions.rs` |
 //! | Quota | memory of the store | `store/src/service/limits/quota.rs` |
 //! | Share of the stored results | memory of a small member | `store/src/service/limits/quota.rs` |
 //! | Claims on contended keys | progress of a script | `store/src/state_machine/claims.rs` |
-//! | One long command at a time | time of the applier | `store/src/service/mod.rs` |
+//! | One long command at a time | time of the applier | `store/src/service/writes/long.rs` |
 //! | Size of a command | frames and WAL records | `channels/src/lib.rs` |
 //! | Requests in a batch | time of one iteration of the node | `log/src/batcher.rs` |
 //! | Propose channel | memory while the node is busy | `log/src/wiring.rs` |

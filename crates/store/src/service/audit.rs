@@ -14,7 +14,7 @@ use tokio::time::sleep;
 use tracing::info;
 
 use super::retry::{ProposalResult, Retry};
-use super::{Caller, Error, Outcome, Session};
+use super::{Caller, Error, Outcome, Service, Session};
 use crate::command::{Block, Command, Envelope, KeyRange, Op, quote_key};
 use crate::state::{ApplyError, CommandResult, Denial, OpResult, Output, Requirement, TxnResult};
 
@@ -196,6 +196,13 @@ fn deleted_ranges<'b>(blocks: &'b [Block<'b>]) -> impl Iterator<Item = &'b KeyRa
         let is_range = !matches!(keys, KeyRange::One(_));
         if is_range || number == DELETIONS_MIN { Some(keys) } else { None }
     })
+}
+
+impl Service {
+    /// Returns how often each kind of audit event has had each outcome on this member.
+    pub fn audit_counts(&self) -> AuditCounts {
+        self.audit.counts.lock().clone()
+    }
 }
 
 impl Session<'_> {

@@ -9,15 +9,15 @@
 //!   copy-on-write clone of the state.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use raftkv_base::blocking;
 use raftkv_base::rare_paths::{Threshold, count_reached};
-use raftkv_memory_budget::{Account, Charge, SMALL_BYTES_MAX};
+use raftkv_memory_budget::{Account, Charge, FairSemaphore, SMALL_BYTES_MAX};
+use tokio::sync::RwLock;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Caller, Error, Failed, KeyEntry, Revisioned, Service, Status};
+use super::{Caller, Error, Failed, KeyEntry, Revisioned, Service};
 use crate::state::{Cost, Denial, Requirement, State, WorkLimit};
 use crate::state_machine::{Loading, Store};
 
@@ -28,6 +28,23 @@ const SHORT_READ_BYTES: Threshold = Threshold { normal: 5 << 20, tiny: 200 };
 
 /// A result is in memory this many times while a front end encodes it.
 const RESULT_COPIES: usize = 2;
+
+/// Maximum number of concurrent long reads. Additional reads wait, so that they cannot occupy every
+/// CPU.
+const LONG_READS_MAX: usize = 2;
+
+/// Limits the long reads, each of which holds a copy of the state.
+pub(super) struct LongReads {
+    permits: FairSemaphore,
+    /// Long reads share this lock, and a defragmentation holds it exclusively.
+    pub defragmentation: Arc<RwLock<()>>,
+}
+
+impl Default for LongReads {
+    fn default() -> Self {
+        LongReads { permits: FairSemaphore::new(LONG_READS_MAX), defragmentation: Arc::default() }
+    }
+}
 
 /// Guards the state during a read. The read must name the permission that it needs before it gets
 /// the data. So each read is authorized against the same state from which it is answered.
@@ -90,11 +107,6 @@ impl<'a> Session<'a> {
         &self.caller.account
     }
 
-    /// Returns the status of this member, as the caller may see it. It needs no quorum.
-    pub async fn status(&self) -> Result<Status, Error> {
-        self.service.status_for(Some(self.caller)).await
-    }
-
     /// Returns `value` with the current position of this member.
     pub(super) fn now<T>(&self, value: T) -> Revisioned<T> {
         Revisioned { header: self.service.position(), value }
@@ -154,7 +166,7 @@ impl<'a> Session<'a> {
     /// Returns whether this member cannot tell yet what the caller may do. See
     /// [`AuthOptions::lacks_users`](super::AuthOptions::lacks_users).
     fn must_wait_for_users(&self) -> bool {
-        self.service.lacks_users.load(Ordering::Acquire) && !self.caller.has_root_certificate()
+        self.service.auth_startup.lacks_users() && !self.caller.has_root_certificate()
     }
 
     /// Checks that the caller may do something in `state`, and records a denial.
@@ -231,8 +243,8 @@ impl<'a> Session<'a> {
     /// Returns the result of a long read, and the memory that it needs.
     async fn read_copy<T: Send + 'static>(&self, read: Arc<impl Read<T>>) -> Result<(Revisioned<T>, usize), Failed> {
         count_reached("service: a long read uses a copy of the state");
-        let permit = self.service.long_reads.acquire(self.account()).await;
-        let turn = self.service.defragmentation.clone().read_owned().await;
+        let permit = self.service.long_reads.permits.acquire(self.account()).await;
+        let turn = self.service.long_reads.defragmentation.clone().read_owned().await;
         let copy = self.read_store(|store| Ok(store.loaded()?.clone()))?;
         let bytes = self.account().budget().large_bytes_max() / RESULT_COPIES;
         let work_limit = WorkLimit::new(Cost { keys: copy.value.full_read_keys_max(), bytes });
@@ -274,8 +286,7 @@ mod tests {
     use futures_util::future::join_all;
     use tokio::time::timeout;
 
-    use super::{Guarded, WorkLimit};
-    use crate::service::LONG_READS_MAX;
+    use super::{Guarded, LONG_READS_MAX, WorkLimit};
     use crate::testing::Member;
     use crate::{Block, Compare, Error, KEY_BYTES_MAX, KeyRange, Op, Operand, Query, Relation};
 
@@ -323,7 +334,8 @@ mod tests {
         const WAIT: Duration = Duration::from_secs(1);
         let member = Member::start();
         let session = member.session();
-        let busy = join_all([(); LONG_READS_MAX].map(|()| member.service.long_reads.acquire(session.account()))).await;
+        let busy =
+            join_all([(); LONG_READS_MAX].map(|()| member.service.long_reads.permits.acquire(session.account()))).await;
         let mut stalled =
             [(); LONG_READS_MAX].map(|()| Box::pin(session.read_long(|_: Guarded<'_>, _: &WorkLimit| Ok(()))));
         for read in &mut stalled {

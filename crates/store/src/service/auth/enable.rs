@@ -9,10 +9,12 @@
 //! find that member 3 still accepts plaintext, and only watch. Member 3 finds no such voter, and
 //! enables authentication before it serves its first request.
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use raftkv_base::Preemptible;
 use raftkv_log::{Failure, Rejection};
+use tokio::sync::Mutex;
 use tokio::time::sleep;
 use tracing::{debug, info, warn};
 
@@ -57,7 +59,47 @@ pub enum EnableAuth {
     InExistingStore,
 }
 
+/// What a member that has started must still do, before it can tell what a client may do.
+pub(crate) struct AuthStartup {
+    /// Whether this member must still enable authentication if the cluster turns out to be new.
+    may_bootstrap: AtomicBool,
+    /// Whether it must still do so in an existing store. Requests wait here while one of them does.
+    is_being_secured: Mutex<bool>,
+    /// Whether this member is new, and has yet to catch up with its cluster.
+    lacks_users: Preemptible<AtomicBool>,
+}
+
+impl AuthStartup {
+    pub fn new(auth: &AuthOptions) -> Self {
+        let is_being_secured = auth.enable == EnableAuth::InExistingStore;
+        AuthStartup {
+            may_bootstrap: (auth.enable != EnableAuth::Never).into(),
+            is_being_secured: is_being_secured.into(),
+            // While the store is being secured, even a stale read must wait for the decision.
+            lacks_users: Preemptible::new((auth.lacks_users || is_being_secured).into()),
+        }
+    }
+
+    /// See [`AuthOptions::lacks_users`].
+    pub fn lacks_users(&self) -> bool {
+        self.lacks_users.load(Ordering::Acquire)
+    }
+
+    /// Records that the member has caught up, and so has the cluster's users.
+    pub fn on_caught_up(&self) {
+        // Load before storing: every read runs this, and must not write to a shared cache line.
+        if self.lacks_users() {
+            self.lacks_users.store(false, Ordering::Release);
+        }
+    }
+}
+
 impl Service {
+    /// Returns whether clients must log in, as far as this member has applied the log.
+    pub fn is_auth_enabled(&self) -> bool {
+        self.log.read_stale(|state| state.auth().is_enabled())
+    }
+
     /// Returns once this member has seen authentication on, and enables it if its turn comes.
     ///
     /// `on_announced` runs as soon as a restart may forget this task: authentication is on, or the
@@ -77,7 +119,7 @@ impl Service {
                 continue;
             }
 
-            let is_done = !*self.is_being_secured.lock().await;
+            let is_done = !*self.auth_startup.is_being_secured.lock().await;
             if let Some(on_announced) = on_announced.take_if(|_| is_announced || is_done) {
                 on_announced.await;
             }
@@ -92,7 +134,7 @@ impl Service {
             tokio::select! {
                 biased;
                 () = wait_until(&self.log, |store| store.auth().is_enabled()) => {
-                    *self.is_being_secured.lock().await = false;
+                    *self.auth_startup.is_being_secured.lock().await = false;
                 }
                 Ok(()) = settings.changed() => {}
             }
@@ -113,7 +155,7 @@ impl Service {
     /// This precedes the first write and the first linearizable read, so no client sees the cluster
     /// without authentication.
     pub(crate) async fn bootstrap_auth(&self) -> Result<(), Error> {
-        if !self.may_bootstrap_auth.load(Ordering::Acquire) {
+        if !self.auth_startup.may_bootstrap.load(Ordering::Acquire) {
             return Ok(());
         }
         // Boxed, so that these rare steps do not enlarge every request's future.
@@ -121,19 +163,19 @@ impl Service {
             Box::pin(self.propose_auth(AuthChange::Bootstrap)).await?;
         }
         Box::pin(self.enable_auth_if_due()).await?;
-        self.may_bootstrap_auth.store(false, Ordering::Release);
+        self.auth_startup.may_bootstrap.store(false, Ordering::Release);
         Ok(())
     }
 
     /// Enables authentication if the store is being secured, and no other voter accepts plaintext.
     /// Existing users keep their passwords.
     async fn enable_auth_if_due(&self) -> Result<(), Error> {
-        if !*self.is_being_secured.lock().await {
+        if !*self.auth_startup.is_being_secured.lock().await {
             return Ok(());
         }
         self.log.barrier().await.map_err(Error::NotApplied)?;
         // Concurrent requests take turns, so that none proposes a change after `auth disable`.
-        let mut is_being_secured = self.is_being_secured.lock().await;
+        let mut is_being_secured = self.auth_startup.is_being_secured.lock().await;
         if !*is_being_secured {
             return Ok(());
         }

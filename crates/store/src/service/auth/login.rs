@@ -6,7 +6,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -150,7 +149,7 @@ impl Session<'_> {
     ///
     /// Fails only if this member cannot decide: it is overloaded, or cannot catch up with a leader.
     pub async fn log_in(&self, credentials: Credentials<'_>) -> std::result::Result<Caller, Error> {
-        if self.service.lacks_users.load(Ordering::Acquire) {
+        if self.service.auth_startup.lacks_users() {
             self.service.caught_up().await?;
         }
         let login = match credentials {

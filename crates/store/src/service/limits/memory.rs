@@ -69,13 +69,13 @@ impl Service {
 
     /// Publishes a measurement.
     pub fn report_memory(&self, status: MemoryStatus) {
-        *self.memory.lock() = Some(status);
+        *self.limits.memory.lock() = Some(status);
         self.report_problems("memory", Vec::from_iter(problem(&status, self.id())));
     }
 
     /// Returns the last measurement. An embedded member has none.
     pub fn memory(&self) -> Option<MemoryStatus> {
-        *self.memory.lock()
+        *self.limits.memory.lock()
     }
 
     /// Returns the copies of the store that snapshots and backups hold.
@@ -88,7 +88,7 @@ impl Service {
     /// Each long read holds a copy of the store, and shared values cannot move. Without a pause,
     /// overlapping reads could block defragmentation forever.
     pub async fn pause_long_reads(&self) -> RwLockWriteGuard<'_, ()> {
-        self.defragmentation.write().await
+        self.long_reads.defragmentation.write().await
     }
 
     /// Runs one step of a pass, which takes about 50 µs. Returns whether the pass is complete.

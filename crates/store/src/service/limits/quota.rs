@@ -258,6 +258,6 @@ mod tests {
         let service = member.service.clone();
         let put = async || service.session(&caller).put(KEY, b"v").await.map(drop).map_err(Error::from);
         assert_eq!(member.serve(join(put(), put()), Member::commit).await, (Ok(()), Err(Error::StoreFull)));
-        assert_eq!(service.quota.reserved_bytes.load(Ordering::Relaxed), 0);
+        assert_eq!(service.limits.quota.reserved_bytes.load(Ordering::Relaxed), 0);
     }
 }

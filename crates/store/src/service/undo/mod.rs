@@ -1,230 +1,201 @@
-//! The rules of an undo. They do no I/O, so `raftkv undo` can apply them to a revision from backups.
+//! Undoes a revision of the history on this member. The rules are public, so that
+//! `raftkv undo` can apply them to a revision from backups.
 //!
-//! The keys of a revision belong together. Suppose that a transaction takes 10 from an account and
-//! creates a voucher, which a client later redeems and deletes. The voucher is then back in its
-//! earlier state, but a refund would pay twice. So any later change of a key is a conflict, and
-//! nothing is written while any key cannot be undone, unless the user excludes that key.
+//! An undo reads its revision twice: first to check all keys, and then to write them. Until the
+//! first write, any obstacle ends it with nothing written. From then on it finishes: it keeps the
+//! revision even if the history drops it, and skips the keys that other clients change.
 //!
-//! An undo divides the keys of the revision into *batches*, in key order, and writes each batch in
-//! one transaction. An interruption therefore leaves the first batches without an unchanged key. A
-//! repeated undo recognizes that pattern, and continues after those batches.
+//! ```text
+//! rules.rs       decides what happens to each key, without I/O
+//! difference.rs  the write that restores a key
+//! source.rs      keeps the revision, and reads it one batch at a time
+//! writer.rs      sends the transactions, and retries them
+//! report.rs      counts the decisions, and names keys
+//! ```
 
 mod difference;
+mod report;
+mod rules;
+mod source;
+#[cfg(test)]
+mod tests;
+mod writer;
 
-use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use raftkv_json_types::ListEntry;
-use serde::{Deserialize, Serialize};
+use raftkv_base::{blocking, counted};
+use raftkv_json_types::{UndoProgress, UndoResult};
+use raftkv_memory_budget::FairSemaphore;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tracing::warn;
 
 pub use self::difference::{
     Counts, Difference, TXN_KEYS_MAX, TxnSize, VALUE_PIECES_MAX, batches, entry, nested_requests, pieces,
 };
+use self::report::Report;
+pub use self::rules::{ALREADY_UNDONE, ChangedKey, Decision, Leased, Policy, REQUESTED, Reason, Rules, Since, Tally};
+use self::source::Source;
+use self::writer::Writer;
+use crate::command::KeyRange;
+use crate::service::{Consistency, Error, Failed, Session};
+use crate::state::Requirement;
 
-/// A key that the revision has changed, and what is known about it now.
-///
-/// A deletion can have millions of these, so they are small.
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub struct ChangedKey {
-    /// The key before the revision, or `None` if it did not exist.
-    pub before: Option<Box<ListEntry>>,
-    /// The key as the revision left it, or `None` if it was deleted.
-    pub after: Option<Box<ListEntry>>,
-    /// What later revisions have done to the key.
-    pub since: Since,
-    /// Whether the user has excluded the key by its name.
-    #[serde(skip)]
-    pub is_excluded: bool,
-    /// Whether the [lease to attach](Difference::lease_to_attach) no longer exists.
-    #[serde(skip)]
-    pub has_lease_ended: bool,
-    /// Whether the user lacks the permission to restore the key.
-    #[serde(skip)]
-    pub is_forbidden: bool,
-}
+/// Maximum number of concurrent undos, which outlive their requests. Additional undos wait, so that
+/// a repeated one sees the result of the first. The limits of the client port bound that queue.
+const UNDOS_MAX: usize = 1;
 
-/// What has happened to a key since the revision.
-#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Since {
-    /// Nothing.
-    #[default]
-    Unchanged,
-    /// The key is still missing, but a client may have created and deleted it unnoticed.
-    Unknown,
-    /// It has changed, and differs from its state before the revision.
-    Changed,
-    /// It has changed, and is back in its state before the revision.
-    Restored,
-}
+/// The permits for undos.
+pub(crate) struct Undos(FairSemaphore);
 
-impl ChangedKey {
-    /// Returns the name of the key.
-    pub fn key(&self) -> &[u8] {
-        &self.before.as_ref().or(self.after.as_ref()).expect("the key has a version").key
-    }
-
-    /// Returns the write that takes the change back. It expects the key as the revision left it, so
-    /// its condition fails if the key has another version by then.
-    pub fn inverse(&self) -> Difference<'_> {
-        Difference { wanted: self.before.as_deref(), found: self.after.as_deref().map(Cow::Borrowed) }
-    }
-
-    /// Records that a later revision has changed the key, which now has this value and lease ID.
-    pub fn set_changed(&mut self, current: Option<(&[u8], u64)>) {
-        let before = self.before.as_ref().map(|before| (&before.value[..], before.lease));
-        self.since = if current == before { Since::Restored } else { Since::Changed };
+impl Default for Undos {
+    fn default() -> Self {
+        Undos(FairSemaphore::new(UNDOS_MAX))
     }
 }
 
-/// What to do with a key that has a lease or a TTL, and may therefore be a lock.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Leased {
-    /// The key is left alone, and the request fails.
-    Refuse,
-    /// The key is changed like any other.
-    Include,
-    /// The key is left alone.
-    Exclude,
+/// Which changes to take back.
+#[derive(Debug, Clone)]
+pub struct Undo {
+    /// The revision that has made the changes.
+    pub revision: u64,
+    /// Changes of other keys stay.
+    pub keys: KeyRange<'static>,
+    /// The changes of these keys stay, too. The revision must have changed each of them.
+    pub excluded: BTreeSet<Vec<u8>>,
+    /// The choices of the user.
+    pub policy: Policy,
+    /// Whether the result names every key that is not written, instead of a sample.
+    pub lists_skipped: bool,
 }
 
-/// The choices of the user.
-#[derive(Debug, Clone, Copy)]
-pub struct Policy {
-    /// What happens to keys with a lease or a TTL.
-    pub leased: Leased,
-    /// Whether the keys that have changed again are left out, instead of blocking the undo.
-    pub excludes_changed: bool,
-}
-
-/// Why a key is not undone.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr, strum::EnumString, thiserror::Error,
-)]
-#[strum(serialize_all = "snake_case")]
+/// Why an undo has failed.
+#[derive(Debug, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages describe the variants")]
-pub enum Reason {
-    #[error("it has changed again since that revision")]
-    Changed,
-    #[error("it may have changed again during a gap in the backups")]
-    Unknown,
-    #[error("it has a lease or a TTL")]
-    Leased,
-    #[error("its earlier lease has ended, or it had a TTL, which the history does not keep")]
-    LeaseEnded,
-    #[error("the key or the value exceeds the size limit")]
-    TooLarge,
-    #[error("the user lacks the permission to write it")]
-    Forbidden,
+pub enum UndoError {
+    #[error("that revision has changed none of the selected keys")]
+    NoKeys,
+    #[error("some keys cannot be undone ({})", describe(.0))]
+    Blocked(BTreeMap<Reason, usize>),
+    #[error("the writes of this undo would push its revision out of the history before it is complete")]
+    HistoryTooSmall,
+    #[error("another client has changed a key")]
+    Conflict,
+    #[error("an excluded key is not among the selected keys that the revision has changed")]
+    UnusedExclusion,
+    #[error("{}", .0.error)]
+    Store(Failed),
+    #[error("the undo has stopped after {}: {}", counted(*written, "key"), cause.reason())]
+    Incomplete { written: usize, cause: Error, repeat: Repeat },
 }
 
-/// The `reason` in a result for a key that is [`Decision::Ignored`].
-pub const REQUESTED: &str = "requested";
-/// The `reason` in a result for a key that is [`Decision::AlreadyUndone`].
-pub const ALREADY_UNDONE: &str = "already_undone";
-
-/// What an undo does with one key.
+/// Whether the same request can finish an incomplete undo.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Decision {
-    /// The key is part of a transaction. If the revision rewrote it without a difference, it gets
-    /// only a condition.
-    Pending,
-    /// An earlier run has restored the key.
-    AlreadyUndone,
-    /// The user has excluded the key by its name.
-    Ignored,
-    /// The [`Policy`] leaves the key out.
-    Excluded(Reason),
-    /// The key prevents the whole undo.
-    Blocked(Reason),
+pub enum Repeat {
+    /// It can, for as long as the history has the revision.
+    Possible,
+    /// It can if it excludes the keys that other clients have changed.
+    ExcludingChanged,
+    /// The history has dropped the revision.
+    Impossible,
 }
 
-/// Decides about the keys of one revision, batch by batch.
+impl From<Error> for UndoError {
+    fn from(error: Error) -> Self {
+        UndoError::Store(error.into())
+    }
+}
+
+impl From<Failed> for UndoError {
+    fn from(failed: Failed) -> Self {
+        UndoError::Store(failed)
+    }
+}
+
+fn describe(blocked: &BTreeMap<Reason, usize>) -> String {
+    Vec::from_iter(blocked.iter().map(|(reason, keys)| format!("{}: {reason}", counted(*keys, "key")))).join("; ")
+}
+
+/// An undo that has passed its checks. It continues if this is dropped.
 #[derive(Debug)]
-pub struct Rules {
-    policy: Policy,
-    value_bytes_max: usize,
-    /// Whether an earlier run can have written all batches so far.
-    is_resuming: bool,
+pub struct RunningUndo {
+    /// Changes after each transaction, and closes at the end.
+    pub progress: watch::Receiver<UndoProgress>,
+    task: JoinHandle<Result<UndoResult, UndoError>>,
 }
 
-impl Rules {
-    /// Returns the rules for the first batch.
-    pub fn new(policy: Policy, value_bytes_max: usize) -> Self {
-        Rules { policy, value_bytes_max, is_resuming: true }
+impl RunningUndo {
+    /// Waits for the end of the undo.
+    pub async fn result(self) -> Result<UndoResult, UndoError> {
+        blocking::finished(self.task).await
+    }
+}
+
+impl Session<'_> {
+    /// Returns what an undo would do, and which keys block it.
+    pub async fn preview_undo(&self, undo: &Undo) -> Result<UndoResult, UndoError> {
+        let (_, report) = self.check_undo(undo).await?;
+        let is_atomic = report.is_atomic();
+        Ok(report.into_result(self.service.position().revision, is_atomic))
     }
 
-    /// Returns a decision for each key of the next batch.
-    pub fn decide(&mut self, batch: &[ChangedKey]) -> Vec<Decision> {
-        let awaits_write = |changed: &ChangedKey| {
-            let is_untouched = matches!(changed.since, Since::Unchanged | Since::Unknown);
-            is_untouched && changed.inverse().is_write() && self.left_out(changed).is_none()
-        };
-        let is_unfinished = batch.iter().any(awaits_write);
-        self.is_resuming &= !is_unfinished;
-        batch.iter().map(|changed| self.left_out(changed).unwrap_or_else(|| self.decide_selected(changed))).collect()
-    }
-
-    fn left_out(&self, changed: &ChangedKey) -> Option<Decision> {
-        if self.policy.leased == Leased::Exclude && changed.inverse().has_lease() {
-            Some(Decision::Excluded(Reason::Leased))
-        } else {
-            changed.is_excluded.then_some(Decision::Ignored)
+    /// Checks all keys of an undo, and starts to write them in a separate task.
+    pub async fn start_undo(&self, undo: Undo) -> Result<RunningUndo, UndoError> {
+        let permit = self.service.undos.0.acquire(self.account()).await;
+        let (mut source, plan) = self.check_undo(&undo).await?;
+        let is_atomic = plan.is_atomic();
+        if !plan.tally.blocked.is_empty() {
+            return Err(UndoError::Blocked(plan.tally.blocked));
         }
+        source.keep(*self, &undo)?;
+
+        let (updates, progress) = watch::channel(UndoProgress { done: 0, total: plan.tally.counts.total() });
+        let service = self.service.clone();
+        let caller = self.caller.clone();
+        let task = tokio::spawn(async move {
+            let _held = permit;
+            let writer = Writer::new(service.session(&caller), &undo, source, is_atomic, updates);
+            // The client may have left, so this can be the only report.
+            let log = |error: &UndoError| warn!(revision = undo.revision, %caller, %error, "an undo has stopped");
+            writer.run().await.inspect_err(log)
+        });
+        Ok(RunningUndo { progress, task })
     }
 
-    fn decide_selected(&self, changed: &ChangedKey) -> Decision {
-        let inverse = changed.inverse();
-        let reason = match changed.since {
-            Since::Restored if self.is_resuming || self.policy.excludes_changed => return Decision::AlreadyUndone,
-            Since::Changed if self.policy.excludes_changed => return Decision::Excluded(Reason::Changed),
-            Since::Restored | Since::Changed => Reason::Changed,
-            Since::Unknown => Reason::Unknown,
-            Since::Unchanged if !inverse.is_write() => return Decision::Pending,
-            Since::Unchanged if inverse.has_lease() && self.policy.leased == Leased::Refuse => Reason::Leased,
-            Since::Unchanged if changed.has_lease_ended => Reason::LeaseEnded,
-            Since::Unchanged if !inverse.fits(VALUE_PIECES_MAX * self.value_bytes_max) => Reason::TooLarge,
-            Since::Unchanged if changed.is_forbidden => Reason::Forbidden,
-            Since::Unchanged => return Decision::Pending,
-        };
-        Decision::Blocked(reason)
-    }
-}
-
-/// The totals of the decisions of an undo.
-#[derive(Debug, Default)]
-pub struct Tally {
-    /// The writes.
-    pub counts: Counts,
-    /// The number of keys that an earlier run has restored.
-    pub already_undone: usize,
-    /// The number of excluded keys for each reason.
-    pub excluded: BTreeMap<Reason, usize>,
-    /// The number of blocked keys for each reason.
-    pub blocked: BTreeMap<Reason, usize>,
-    /// The size of all pending keys.
-    size: TxnSize,
-}
-
-impl Tally {
-    /// Counts the decision about one key.
-    pub fn add(&mut self, inverse: &Difference<'_>, decision: Decision) {
-        match decision {
-            Decision::Pending => {
-                self.size = self.size.with(inverse);
-                if inverse.is_write() {
-                    self.counts.add(inverse);
-                }
+    /// Decides about all keys. If none is blocked, also checks that there is space for the writes.
+    async fn check_undo(&self, undo: &Undo) -> Result<(Source, Report), UndoError> {
+        self.wait_for(Consistency::Linearizable).await?;
+        self.authorize(Requirement::Read(&undo.keys)).await?;
+        let mut source = Source::new(self.account(), undo);
+        let mut rules = Rules::new(undo.policy, self.service.value_bytes_max());
+        let mut report = Report::new(self.account(), undo);
+        let mut exclusions = 0;
+        while !source.is_at_end() {
+            let batch = source.next_batch(*self, undo).await?;
+            if batch.is_empty() {
+                return Err(UndoError::NoKeys);
             }
-            Decision::AlreadyUndone => self.already_undone += 1,
-            Decision::Ignored => {}
-            Decision::Excluded(reason) => *self.excluded.entry(reason).or_default() += 1,
-            Decision::Blocked(reason) => *self.blocked.entry(reason).or_default() += 1,
+            exclusions += batch.iter().filter(|changed| changed.is_excluded).count();
+            let decisions = rules.decide(&batch);
+            batch.iter().zip(decisions).for_each(|(changed, decision)| report.add(changed, decision));
+            report.wait_for_memory().await?;
         }
-    }
+        if exclusions < undo.excluded.len() {
+            return Err(UndoError::UnusedExclusion);
+        }
 
-    /// Returns whether the pending keys of all batches fit into one transaction. The undo then
-    /// writes them together.
-    pub fn is_atomic(&self, keys_max: usize) -> bool {
-        self.size.fits(keys_max)
+        let tally = &report.tally;
+        if !tally.blocked.is_empty() {
+            return Ok((source, report));
+        }
+        if tally.counts.quota_bytes() > self.service.quota_bytes().saturating_sub(self.service.size_bytes()) {
+            return Err(Error::StoreFull.into());
+        }
+        // The source does not survive a crash of this member, so a repeat needs the history.
+        let room_bytes = self.service.history_room_bytes(undo.revision - 1)?;
+        if !report.is_atomic() && tally.counts.history_bytes > room_bytes {
+            return Err(UndoError::HistoryTooSmall);
+        }
+        Ok((source, report))
     }
 }

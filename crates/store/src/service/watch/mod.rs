@@ -17,6 +17,7 @@
 mod interests;
 mod interval_tree;
 mod pacer;
+mod start;
 
 use std::collections::BTreeSet;
 use std::future::poll_fn;
@@ -356,7 +357,7 @@ impl Drop for Watcher {
 }
 
 impl Watcher {
-    pub(super) fn new(
+    fn new(
         log: Handle<Store>,
         watchers: Arc<Watchers>,
         keys: KeyRange<'static>,
