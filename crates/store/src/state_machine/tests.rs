@@ -20,6 +20,14 @@ fn put(index: u64, key: &[u8], value: &[u8]) -> Commit<Results> {
     Commit::Apply { position: LogPosition { index, term: 1 }, payload, replies: vec![None] }
 }
 
+/// Another hash would look like a corrupt state during an upgrade.
+#[test]
+fn state_hash_keeps_its_format() {
+    let store = Applier::new(Store::initial(1));
+    store.apply([put(2, b"a", b"1"), put(3, b"b", b"2"), put(4, b"a", b"3")]).unwrap();
+    assert_eq!(store.view().state().state_hash(), 17_077_957_683_070_805_250);
+}
+
 #[tokio::test]
 async fn write_is_visible_before_its_response() {
     let store = Applier::new(Store::initial(1));

@@ -3,7 +3,6 @@
 use std::io;
 
 use raftkv_base::blocking::WriteFn;
-use raftkv_log::StateMachine;
 
 use super::*;
 use crate::clocks::StoreInstant;
@@ -12,7 +11,6 @@ use crate::command::{
 };
 use crate::state::deletions::DeletedSpan;
 use crate::state::{State, Token};
-use crate::state_machine::Store;
 
 fn state(large_bytes: usize) -> State {
     let put = |key: &'static str, lease| {
@@ -177,10 +175,10 @@ fn unordered_results_or_deletions_are_rejected() {
 
 /// Another hash would look like a corrupt state during an upgrade.
 #[test]
-fn state_hash_keeps_its_format() {
+fn content_hash_keeps_its_format() {
     let restored = read_snapshot(&encode(&state(10_000))[..]).unwrap();
     for state in [state(10_000), restored] {
-        assert_eq!(Store::from(state).state_hash(), 9_639_621_043_777_166_306);
+        assert_eq!(state.content_hash(), 7_499_451_079_387_803_801);
     }
 }
 
