@@ -16,7 +16,7 @@ use raftkv_etcd::testing::fuzzing as etcd;
 use raftkv_http::testing::fuzzing as http;
 use raftkv_node::testing::fuzzing as node;
 use raftkv_redis::testing::fuzzing as redis;
-use raftkv_store::testing::fuzzing as store;
+use raftkv_state::testing::fuzzing as store;
 use raftkv_tls::testing::fuzzing as tls;
 use raftkv_transport::testing::fuzzing as transport;
 use raftkv_wal::testing::fuzzing as wal;

@@ -11,7 +11,8 @@
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
+use raftkv_cluster::SLEWED_MILLIS_MAX;
+pub use raftkv_cluster::Timestamp;
 use tokio::time::Instant;
 use tracing::warn;
 
@@ -19,51 +20,12 @@ use tracing::warn;
 /// without a raft tick or a message from the leader, the member was paused or cut off.
 const SILENCE_MILLIS_MAX: u64 = 1000;
 
-/// The cluster's Unix time jumps back only if it is more than this far ahead of the system clocks.
-/// A smaller error is *slewed*: the leader removes 1 ms of it per tick.
-const SLEWED_MILLIS_MAX: u64 = 1000;
-
 /// The leader uses its own system clock if it is this close to the median of all members' clocks.
 /// It prefers its own clock because it knows the peers' clocks less precisely.
 const AGREEMENT_MILLIS: u64 = 100;
 
 /// A smaller error comes from rounding, and is not corrected.
 const ERROR_MILLIS_MIN: u64 = 2;
-
-/// A point in the cluster's time.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Timestamp {
-    /// A monotonic clock for deadlines. It never runs faster than real time, whatever the system
-    /// clocks do, and stands still while the cluster has no leader or is paused.
-    pub clock_millis: u64,
-    /// The wall-clock time since 1970. It follows the median of the members' system clocks.
-    pub unix_millis: u64,
-}
-
-impl Timestamp {
-    /// Returns `next`, but keeps each clock from going backward.
-    ///
-    /// A leader that has just restarted may be behind the times in its own log. The result then
-    /// stands still until the leader has caught up. The exception is a Unix time that goes back by
-    /// more than a second: that is the correction of a wrong clock, and takes effect.
-    #[must_use]
-    pub fn advance_to(self, next: Timestamp) -> Timestamp {
-        let is_correction = self.unix_millis.saturating_sub(next.unix_millis) > SLEWED_MILLIS_MAX;
-        Timestamp {
-            clock_millis: self.clock_millis.max(next.clock_millis),
-            unix_millis: if is_correction { next.unix_millis } else { self.unix_millis.max(next.unix_millis) },
-        }
-    }
-
-    /// Returns this time plus `millis`.
-    #[must_use]
-    pub fn after(self, millis: u64) -> Timestamp {
-        Timestamp {
-            clock_millis: self.clock_millis.saturating_add(millis),
-            unix_millis: self.unix_millis.saturating_add(millis),
-        }
-    }
-}
 
 /// What a leader adds to an entry with writes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -31,6 +31,7 @@ use bytes::Bytes;
 use raftkv_cluster::discovery::ClusterView;
 use raftkv_cluster::health::HealthReports;
 use raftkv_cluster::status::{Lags, NodeStatus, Positions, Verification};
+pub use raftkv_cluster::{COMMAND_BYTES_MAX, Space};
 use raftkv_cluster::{ClusterId, LogPosition, Member, MemberId};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -40,12 +41,6 @@ pub use self::change::{
 };
 use self::leader_requests::LeaderReply;
 pub use self::payload::{Payload, SHARED_COMMAND_BYTES_MAX};
-
-/// The largest command in bytes.
-///
-/// The limit is above every limit that an operator can set, and is the same on all nodes. So each
-/// node can store and send any command that another node accepts.
-pub const COMMAND_BYTES_MAX: usize = (4 << 20) + (8 << 10);
 
 /// Identifies a write: the node that accepted it, the boot of that node, and a counter.
 ///
@@ -85,18 +80,6 @@ impl RequestId {
             counter: u64::from_le_bytes(numbers[2]),
         }
     }
-}
-
-/// How a command affects the size of the state.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Space {
-    /// The state may grow.
-    Takes,
-    /// The state does not grow, so the command is accepted on a full disk. However, it cannot use
-    /// the final reserve of log space, which is kept for [`Space::Frees`].
-    Keeps,
-    /// The state may shrink, and does not grow.
-    Frees,
 }
 
 /// A client's request to the node.

@@ -25,7 +25,7 @@ const VARIABLES: [(&str, &str); 4] = [
     ("RAFTKV_BACKUP_INTERVAL", "7s"),
 ];
 /// With `--test-format`, the old binary knows only the formats before the newest one.
-const TEST_OLD_FORMAT: u8 = raftkv_store::command::TTL_FORMAT - 1;
+const TEST_OLD_FORMAT: u8 = raftkv_store::command::NEWEST_FORMAT - 1;
 
 pub struct Cluster {
     pub members: Vec<Member>,
@@ -34,7 +34,8 @@ pub struct Cluster {
     new_binary: PathBuf,
     /// The newest command format that the old binary can apply.
     old_format: u64,
-    /// Whether the old binary acts as an earlier version. See `crates/store/src/command/format.rs`.
+    /// Whether the old binary acts as an earlier version. See
+    /// `crates/store/src/state_machine/format.rs`.
     has_test_format: bool,
     uses_etcd_flags: bool,
     worker_threads: usize,

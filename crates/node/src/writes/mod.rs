@@ -39,7 +39,7 @@
 //! | Inbox | memory while the node is busy | `log/src/wiring.rs` |
 //! | A follower's queues for its disk and store | memory of the follower | `node/src/handlers/messages.rs` |
 //! | Bytes of one fsync | time until the next acknowledgement | `wal/src/writer/log_thread.rs` |
-//! | Stored results, when they are applied | memory of the store, equally on all members | `store/src/state/stored_results.rs` |
+//! | Stored results, when they are applied | memory of the store, equally on all members | `state/src/stored_results.rs` |
 
 pub mod attempts;
 pub mod backlog;

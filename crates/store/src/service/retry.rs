@@ -3,7 +3,7 @@
 //! In two cases, a command was certainly not applied, and can succeed in another envelope:
 //!
 //! - The store has *deferred* it: the command has exceeded the work limit of its envelope, and was
-//!   rolled back. A long envelope (see `state/cost.rs`) has a higher limit.
+//!   rolled back. A long envelope (see `state/src/cost.rs`) has a higher limit.
 //! - A full disk has rejected its envelope because of another command. For example, `DEL a` is
 //!   rejected together with `SET b`, but succeeds without it.
 //!

@@ -49,7 +49,7 @@ impl WatchBacklog {
     pub fn find(&self, revision: u64) -> Option<Arc<Chunk>> {
         let kept = self.0.lock();
         let position = kept.chunks.partition_point(|chunk| chunk.last() < revision);
-        kept.chunks.get(position).filter(|chunk| chunk.first <= revision).cloned()
+        kept.chunks.get(position).filter(|chunk| chunk.first() <= revision).cloned()
     }
 
     pub fn bytes(&self) -> u64 {

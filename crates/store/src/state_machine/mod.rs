@@ -4,6 +4,7 @@ mod backlog;
 mod claims;
 mod content;
 mod copies;
+mod format;
 mod lists;
 
 use std::io::Read;
@@ -23,8 +24,8 @@ pub use self::copies::SnapshotCopies;
 use self::lists::Lists;
 pub(crate) use self::lists::{ListAborted, ListCursor};
 use crate::clocks::StoreInstant;
-use crate::command::{Command, Envelope, FORMAT, format};
-use crate::state::{Auth, Defragmentation, Results, State, Summary, check_snapshot, read_snapshot};
+use crate::command::{Command, DecodeError, Envelope, FORMAT, TTL_FORMAT};
+use crate::state::{Auth, Defragmentation, EntryHeader, Results, State, Summary, check_snapshot, read_snapshot};
 
 const LOADED: &str = "only the readers of a running member see a store that is loading";
 
@@ -163,7 +164,10 @@ impl StateMachine for Store {
     }
 
     fn decode(bytes: &[u8]) -> Result<Envelope<'_>, Error> {
-        Ok(Envelope::decode(bytes)?)
+        match *bytes {
+            [number, ..] if number > format::newest() => Err(DecodeError::NewerFormat(number).into()),
+            _ => Ok(Envelope::decode(bytes)?),
+        }
     }
 
     fn format(bytes: &[u8]) -> Option<u32> {
@@ -184,7 +188,13 @@ impl StateMachine for Store {
 
     fn before_entry(&mut self, entry: &Entry<'_>, envelopes: &[Envelope<'_>]) {
         let (state, observer) = self.for_apply();
-        state.before_entry(entry, envelopes, &observer);
+        let header = EntryHeader {
+            position: entry.position,
+            time: entry.time(),
+            is_transferred: entry.is_transferred(),
+            log_hash: entry.chain_hash(state.log_hash()),
+        };
+        state.before_entry(&header, envelopes, &observer);
     }
 
     fn apply(&mut self, position: LogPosition, envelope: Envelope<'_>, _: Timestamp) -> Results {
@@ -265,6 +275,9 @@ impl StateMachine for Store {
     fn restore(index: u64, data: &mut dyn Read) -> Result<Self, Error> {
         let state = read_snapshot(data)?;
         check_index(state.applied(), index)?;
+        if state.has_ttl_format() && TTL_FORMAT > format::newest() {
+            return Err(DecodeError::NewerFormat(TTL_FORMAT).into());
+        }
         Ok(state.into())
     }
 

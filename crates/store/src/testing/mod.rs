@@ -1,7 +1,5 @@
-//! Helpers for tests, the simulation and the fuzzer.
+//! Helpers for tests and the simulation.
 
-pub mod fuzzing;
 mod member;
-mod tampering;
 
 pub use self::member::{Member, caller, payload};

@@ -14,6 +14,7 @@ compile_error!("raftkv requires a 64-bit target; use a 64-bit system and toolcha
 
 mod address;
 pub mod discovery;
+mod entry;
 pub mod health;
 mod member_id;
 #[cfg(feature = "metrics")]
@@ -31,6 +32,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 pub use self::address::{Address, HOST_BYTES_MAX, InvalidAddress, Scheme};
+pub use self::entry::{COMMAND_BYTES_MAX, SLEWED_MILLIS_MAX, Space, Timestamp};
 pub use self::member_id::MemberId;
 use crate::settings::MemberSettings;
 

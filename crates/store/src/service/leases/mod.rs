@@ -12,8 +12,8 @@
 //! open_leases.rs  their deadlines in its memory         unapplied.rs      what may forbid a renewal
 //! ```
 //!
-//! The replicated side is in the state: `leases.rs` has the leases, and `commands/expiry.rs` ends
-//! them.
+//! The replicated side is in `raftkv-state`: `leases.rs` has the leases, and `commands/expiry.rs`
+//! ends them.
 
 mod clock_entries;
 mod open_leases;

@@ -281,6 +281,7 @@ async fn steps_beside_queue(len: u32) -> [usize; 2] {
 }
 
 #[tokio::test(start_paused = true)]
+#[cfg_attr(not(debug_assertions), ignore = "only a debug build counts steps")]
 async fn longer_queue_adds_no_work() {
     let (short, long) = (steps_beside_queue(100).await, steps_beside_queue(1000).await);
     assert!(long[0] < short[0] + 50 && long[1] < short[1] + 50, "{short:?} steps, and then {long:?}");

@@ -18,7 +18,7 @@
 //!
 //! The store *defers* a command that exceeds the work limit of its envelope: that command and the
 //! later ones change nothing, and have no result. The pipeline proposes deferred writes again in a
-//! long envelope (see `state/cost.rs`), which has a higher limit.
+//! long envelope (see `state/src/cost.rs`), which has a higher limit.
 
 mod no_op;
 pub mod script;

@@ -7,7 +7,7 @@
 //! | may return many values | yes | no | no |
 //! | is audited | yes | no | yes |
 //! | may return more than the largest reservation | yes | yes | yes |
-//! | is *long*: it has the higher work limit of `state/cost.rs` | yes | yes | yes |
+//! | is *long*: it has the higher work limit of `state/src/cost.rs` | yes | yes | yes |
 //! | is long, but a simple write with an idempotency key | yes | no | yes |
 //!
 //! A member has one permit, so these envelopes cannot occupy the store or overdraw the memory

@@ -49,6 +49,7 @@ fn search_agrees_with_a_list_of_ranges() {
 
 /// Each range overlaps 5,000 others or more, and they arrive in the order of their keys.
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "only a debug build counts steps")]
 fn work_follows_the_matches_among_10_000_ranges() {
     let key = |number: u64| number.to_be_bytes().to_vec();
     let range = |id: u64| KeyRange::between(key(1 + id), Some(key(5002 + id)));
