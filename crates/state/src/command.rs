@@ -28,7 +28,7 @@ pub use self::auth::{
 pub use self::codec::{append, from_bytes, hash, size_bytes, to_bytes};
 pub(crate) use self::codec::{append_compact, take_compact};
 pub use self::envelope::{DecodeError, Envelope};
-pub use self::format::{FORMAT, NEWEST_FORMAT, OPEN_LEASES_FORMAT, TTL_FORMAT, prefers_ttl_format};
+pub use self::format::{FORMAT, NEWEST_FORMAT, OPEN_LEASES_FORMAT, TTL_FORMAT, depends_on_format};
 pub use self::journal::{JournalChange, JournalPosition};
 pub use self::range::{KeyRange, Order, OrderBy, Query, quote_key};
 use crate::clocks::ClusterInstant;

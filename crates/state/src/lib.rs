@@ -93,7 +93,7 @@ pub use self::stored_results::KEPT_MILLIS;
 use self::stored_results::StoredResults;
 pub use self::summary::Summary;
 use crate::clocks::StoreInstant;
-use crate::command::{Command, Identity, KeyRange, LeaseOption, Op};
+use crate::command::{Command, Identity, KeyRange, LeaseOption, OPEN_LEASES_FORMAT, Op};
 
 /// The history may always grow to this size, even if its configured limit is lower.
 pub const HISTORY_BYTES_MIN: ReplicatedThreshold<u64> = ReplicatedThreshold { normal: 32 << 20, tiny: 1 << 10 };
@@ -149,9 +149,8 @@ pub struct State {
     /// The time and the term of the last entry that had a time.
     log_time: Timestamp,
     time_term: u64,
-    /// Whether the store has applied an envelope in [`TTL_FORMAT`](command::TTL_FORMAT), and
-    /// follows its rules.
-    has_ttl_format: bool,
+    /// See [`State::format`].
+    format: u8,
     /// The member for which an operator has raised the `NOSPACE` alarm.
     alarm: Option<MemberId>,
     /// The outcome of scheduled backups. The store does not interpret it.
@@ -172,7 +171,14 @@ pub struct State {
 impl State {
     /// Returns the state of a new cluster. Its first entry follows the index `applied`.
     pub fn bootstrapped(applied: u64) -> Self {
-        State { revision: 1, compacted: 1, history_bytes_max: HISTORY_BYTES_MIN.get(), applied, ..State::default() }
+        State {
+            revision: 1,
+            compacted: 1,
+            history_bytes_max: HISTORY_BYTES_MIN.get(),
+            format: OPEN_LEASES_FORMAT,
+            applied,
+            ..State::default()
+        }
     }
 
     /// Returns a copy for running transactions on the current keys. Its history is empty, so a
@@ -610,9 +616,12 @@ impl State {
         Some(CommandResult { is_retry: true, ..first })
     }
 
-    /// Returns whether the store follows the rules of [`TTL_FORMAT`](command::TTL_FORMAT).
-    pub fn has_ttl_format(&self) -> bool {
-        self.has_ttl_format
+    /// Returns the command format whose rules the store follows: the highest that it has applied.
+    ///
+    /// It is at least 14. The older format has the same rules, and a snapshot does not tell them
+    /// apart.
+    pub fn format(&self) -> u8 {
+        self.format
     }
 
     /// Returns the index of the last entry applied.

@@ -414,7 +414,7 @@ fn check_steps(threshold_seed: Option<u64>, steps: &[Step]) {
             continue;
         };
         // The cluster is upgraded after a few steps.
-        let envelope = Envelope { has_ttl_format: counter > 12, ..envelope };
+        let envelope = Envelope { format: if counter > 12 { 15 } else { 14 }, ..envelope };
         let is_transferred = matches!(step, Step::Election { is_transferred: true, .. });
         let (mut results, before) = (Results::new(), model.revision);
         // The store defers what is too much work for an ordinary envelope.

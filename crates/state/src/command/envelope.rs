@@ -6,7 +6,7 @@ use raftkv_cluster::{COMMAND_BYTES_MAX, Space};
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
-use super::format::{self, FORMAT, NEWEST_FORMAT, TTL_FORMAT};
+use super::format::{self, FORMAT, NEWEST_FORMAT};
 use super::{Command, Identity, codec};
 
 /// Commands that run one after the other. Each succeeds or fails alone, at a revision of its own.
@@ -30,9 +30,10 @@ pub struct Envelope<'a> {
     pub is_long: bool,
     /// The commands, in order.
     pub commands: SmallVec<[Command<'a>; 1]>,
-    /// Whether the envelope has [`TTL_FORMAT`]. The format byte holds this field.
+    /// The command format, which is the first byte of the encoding. The encoder raises it to the
+    /// oldest format that has the commands, so the default of 0 asks for that one.
     #[serde(skip)]
-    pub has_ttl_format: bool,
+    pub format: u8,
 }
 
 /// Why this version cannot apply an envelope from the log. The member stops without applying the
@@ -58,19 +59,16 @@ impl<'a> Envelope<'a> {
     /// Encodes the envelope for the log. Returns `None` if the envelope exceeds a limit, because
     /// the members would refuse to decode it.
     pub fn encode(&self) -> Option<Bytes> {
-        self.encode_as(self.has_ttl_format)
+        self.encode_for(self.format.into())
     }
 
-    /// Like [`Envelope::encode`], in the best format for a cluster that uses `cluster_format`.
+    /// Like [`Envelope::encode`], in the format that the cluster uses. That is 0 if it is unknown.
     pub fn encode_for(&self, cluster_format: u32) -> Option<Bytes> {
-        self.encode_as(cluster_format >= TTL_FORMAT.into() && format::prefers_ttl_format(&self.commands))
-    }
-
-    fn encode_as(&self, has_ttl_format: bool) -> Option<Bytes> {
         if !self.is_valid() {
             return None;
         }
-        let number = if has_ttl_format { TTL_FORMAT } else { format::required_by(&self.commands) };
+        let number = cluster_format.min(NEWEST_FORMAT.into()) as u8;
+        let number = number.max(format::required_by(&self.commands));
         let bytes = codec::to_bytes(&(number, self));
         if bytes.len() > COMMAND_BYTES_MAX {
             return None;
@@ -85,9 +83,7 @@ impl<'a> Envelope<'a> {
             [number @ ..FORMAT, ..] => Err(DecodeError::OlderFormat(*number)),
             [number, ..] if *number > NEWEST_FORMAT => Err(DecodeError::NewerFormat(*number)),
             [number, body @ ..] => match codec::from_bytes::<Self>(body) {
-                Some(envelope) if envelope.is_valid() => {
-                    Ok(Envelope { has_ttl_format: *number >= TTL_FORMAT, ..envelope })
-                }
+                Some(envelope) if envelope.is_valid() => Ok(Envelope { format: *number, ..envelope }),
                 Some(_) | None => Err(DecodeError::Unknown),
             },
             [] => Err(DecodeError::Unknown),

@@ -3,8 +3,9 @@
 //! A version that adds a command gives that command a new format number. The leader rejects such
 //! commands until all members are upgraded.
 //!
-//! Format 15 adds no command, but changes what some puts do. A member gives them that format once
-//! the cluster uses it, and the older format until then.
+//! A client's write carries the format that the cluster uses. The state remembers the highest format
+//! that it has applied, and follows the rules of that format. So a format can also change what an
+//! old command does, as format 15 does, and all members switch at the same entry.
 
 use super::{AuthChange, Block, Command, LeaseOption, Op};
 
@@ -29,8 +30,8 @@ pub fn required_by(commands: &[Command<'_>]) -> u8 {
     commands.iter().map(format_of_command).fold(FORMAT, u8::max)
 }
 
-/// Returns whether the rules of [`TTL_FORMAT`] affect any of these commands.
-pub fn prefers_ttl_format(commands: &[Command<'_>]) -> bool {
+/// Returns whether the effect of any of these commands depends on the state's format.
+pub fn depends_on_format(commands: &[Command<'_>]) -> bool {
     let mut ops = commands.iter().flat_map(Command::blocks).flat_map(Block::ops);
     ops.any(|op| matches!(op, Op::Put { value: None, .. } | Op::Put { lease: LeaseOption::UnixMillis(_), .. }))
 }

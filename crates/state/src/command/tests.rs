@@ -30,22 +30,17 @@ fn envelope_keeps_its_format() {
 
 /// A member of version 0.7 stops at format 15, and reads the same bytes in format 13.
 #[test]
-fn ttl_format_waits_for_the_cluster() {
-    let put = |value, lease| {
-        let then = vec![Op::Put { key: text("k"), value, lease, prev: false }];
-        Envelope::from(Command::Txn(vec![Block { then, ..Block::default() }]))
-    };
-    for (envelope, upgraded_format) in [
-        (put(None, LeaseOption::TtlMillis(5)), 15),
-        (put(Some(text("v")), LeaseOption::UnixMillis(5)), 15),
-        (put(Some(text("v")), LeaseOption::TtlMillis(5)), 13),
-    ] {
-        let mixed = envelope.encode_for(14).unwrap();
-        let upgraded = envelope.encode_for(15).unwrap();
-        assert_eq!((mixed[0], upgraded[0]), (13, upgraded_format));
-        assert_eq!(mixed[1..], upgraded[1..]);
-        assert!(!Envelope::decode(&mixed).unwrap().has_ttl_format);
-        assert_eq!(Envelope::decode(&upgraded).unwrap().has_ttl_format, upgraded_format == 15);
+fn envelope_has_the_format_of_its_cluster() {
+    let put = Envelope::from(Command::Put { key: b"k", value: b"v" });
+    let open = Envelope::from(Command::OpenLeases { leases: vec![7] });
+    // The cluster's format is 0 while it is unknown.
+    for (cluster_format, expected) in [(0, [13, 14]), (13, [13, 14]), (14, [14, 14]), (15, [15, 15]), (300, [15, 15])] {
+        for (envelope, format) in [&put, &open].into_iter().zip(expected) {
+            let bytes = envelope.encode_for(cluster_format).unwrap();
+            assert_eq!(bytes[0], format, "in a cluster with format {cluster_format}");
+            assert_eq!(bytes[1..], envelope.encode().unwrap()[1..]);
+            assert_eq!(Envelope::decode(&bytes).unwrap().format, format);
+        }
     }
 }
 
@@ -136,7 +131,8 @@ fn every_command_keeps_its_number() {
     ];
     for (number, command) in (0..).zip(commands) {
         assert_eq!(to_bytes(&command)[0], number);
-        assert_eq!(Envelope::decode(&command.clone().encode().unwrap()), Ok(command.into()));
+        let bytes = command.clone().encode().unwrap();
+        assert_eq!(Envelope::decode(&bytes), Ok(Envelope { format: bytes[0], ..command.into() }));
     }
 }
 

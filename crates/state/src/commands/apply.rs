@@ -75,8 +75,8 @@ impl State {
     /// change nothing and have no result. The member that proposed them retries them, and puts a
     /// deferred write in a long envelope, which has a higher limit.
     pub fn apply(&mut self, position: LogPosition, envelope: &Envelope<'_>, observer: &dyn Observer) -> Results {
-        let Envelope { identity, idempotency_key, is_long, ref commands, has_ttl_format } = *envelope;
-        self.has_ttl_format |= has_ttl_format;
+        let Envelope { identity, idempotency_key, is_long, ref commands, format } = *envelope;
+        self.format = self.format.max(format);
         let identity = identity.unwrap_or(Identity::ANONYMOUS);
         let work_limit = &WorkLimit::new(Cost::limit_of(envelope));
         let context = EnvelopeContext { position, identity, idempotency_key, work_limit, observer };

@@ -15,7 +15,9 @@ use raftkv_base::rare_paths::ReplicatedThreshold;
 
 use crate::State;
 use crate::clocks::{StoreTime, UnixInstant};
-use crate::command::{self, Block, Compare, KeyRange, LeaseOption, Op, Operand, Query, Relation, VALUE_BYTES_MAX};
+use crate::command::{
+    self, Block, Compare, KeyRange, LeaseOption, Op, Operand, Query, Relation, TTL_FORMAT, VALUE_BYTES_MAX,
+};
 use crate::cost::WorkLimit;
 use crate::history::COPIED_VALUE_BYTES_MAX;
 use crate::leases::Lease;
@@ -303,7 +305,7 @@ impl<'s> Draft<'s> {
     /// Returns the value of a key if its next version can share the bytes. The history copies a
     /// small value anyway, and it must count the bytes that this transaction has written.
     fn sharable_value(&self, key: &[u8]) -> Option<Value> {
-        let found = self.state.keys.get(key).filter(|_| self.state.has_ttl_format)?;
+        let found = self.state.keys.get(key).filter(|_| self.state.format >= TTL_FORMAT)?;
         let has_older_bytes = is_older(found, self.revision) || found.has_kept_bytes();
         (has_older_bytes && found.parts().1.len() > COPIED_VALUE_BYTES_MAX.get()).then(|| found.clone())
     }
@@ -367,7 +369,7 @@ impl<'s> Draft<'s> {
             LeaseOption::TtlMillis(ttl_millis) => self.grant(Lease::of_key(ttl_millis, self.now.clock)),
             LeaseOption::UnixMillis(until) if until > self.now.unix_millis => {
                 let lease = Lease::of_key(until - self.now.unix_millis, self.now.clock);
-                self.grant(if self.state.has_ttl_format { lease.until(UnixInstant(until)) } else { lease })
+                self.grant(if self.state.format >= TTL_FORMAT { lease.until(UnixInstant(until)) } else { lease })
             }
             // The expiry time has passed already.
             LeaseOption::UnixMillis(_) => {

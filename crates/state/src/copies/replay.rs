@@ -7,7 +7,7 @@
 use std::iter;
 
 use crate::State;
-use crate::command::{self, Command, JournalChange, JournalPosition};
+use crate::command::{self, Command, JournalChange, JournalPosition, TTL_FORMAT};
 use crate::history::{Author, Change, History, RevisionOrigin, Version};
 use crate::journal::{Journal, JournalCopy, JournalRecord};
 use crate::leases::{Lease, Leases};
@@ -230,14 +230,14 @@ impl State {
                 self.replay_key(key, Some(Value::new(value, revisions)))?;
             }
             JournalRecord::KeptValue { key, revisions } => {
-                self.has_ttl_format = true;
+                self.format = self.format.max(TTL_FORMAT);
                 let kept = self.keys.get(key)?.with_revisions(revisions);
                 self.replay_key(key, Some(kept))?;
             }
             JournalRecord::Lease { id, lease, owner } => self.replay_lease(id, lease, owner),
             JournalRecord::AbsoluteLease { lease: Lease { is_of_key: false, .. }, .. } => return None,
             JournalRecord::AbsoluteLease { id, lease, deadline } => {
-                self.has_ttl_format = true;
+                self.format = self.format.max(TTL_FORMAT);
                 self.replay_lease(id, lease.until(deadline), "");
             }
             JournalRecord::LeaseEnd(id) => {

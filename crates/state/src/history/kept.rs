@@ -81,14 +81,14 @@ impl Chunk {
 mod tests {
     use std::collections::BTreeSet;
 
-    use crate::command::{Block, Command, Envelope, JournalChange, KeyRange, LeaseOption, Op};
+    use crate::command::{Block, Command, Envelope, FORMAT, JournalChange, KeyRange, LeaseOption, Op, TTL_FORMAT};
     use crate::{Defragmentation, SnapshotCopy, State, read_snapshot, write_snapshot};
 
     const KEY: &[u8] = b"session";
     const VALUE_BYTES: usize = 200_000;
 
     fn txn(then: Vec<Op<'_>>) -> Envelope<'_> {
-        Envelope { has_ttl_format: true, ..Command::Txn(vec![Block { then, ..Block::default() }]).into() }
+        Envelope { format: TTL_FORMAT, ..Command::Txn(vec![Block { then, ..Block::default() }]).into() }
     }
 
     fn expire() -> Op<'static> {
@@ -192,7 +192,7 @@ mod tests {
     fn older_format_copies_the_value() {
         let mut state = State::bootstrapped(1);
         for op in [set(1), expire()] {
-            state.apply_one(Envelope { has_ttl_format: false, is_long: true, ..txn(vec![op]) });
+            state.apply_one(Envelope { format: FORMAT, is_long: true, ..txn(vec![op]) });
         }
         assert!(state.history.bytes() > 3 * VALUE_BYTES as u64);
         assert_eq!(snapshot(&state)[0], 10);

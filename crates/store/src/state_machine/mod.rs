@@ -24,7 +24,7 @@ pub use self::copies::SnapshotCopies;
 use self::lists::Lists;
 pub(crate) use self::lists::{ListAborted, ListCursor};
 use crate::clocks::StoreInstant;
-use crate::command::{Command, DecodeError, Envelope, FORMAT, TTL_FORMAT};
+use crate::command::{Command, DecodeError, Envelope, FORMAT};
 use crate::state::{Auth, Defragmentation, EntryHeader, Results, State, Summary, check_snapshot, read_snapshot};
 
 const LOADED: &str = "only the readers of a running member see a store that is loading";
@@ -275,8 +275,8 @@ impl StateMachine for Store {
     fn restore(index: u64, data: &mut dyn Read) -> Result<Self, Error> {
         let state = read_snapshot(data)?;
         check_index(state.applied(), index)?;
-        if state.has_ttl_format() && TTL_FORMAT > format::newest() {
-            return Err(DecodeError::NewerFormat(TTL_FORMAT).into());
+        if state.format() > format::newest() {
+            return Err(DecodeError::NewerFormat(state.format()).into());
         }
         Ok(state.into())
     }

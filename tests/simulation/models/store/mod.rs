@@ -135,7 +135,7 @@ impl StoreModel {
 
     /// Applies the first `count` commands of an envelope. The store has deferred the others.
     pub fn apply(&mut self, envelope: &Envelope<'_>, count: usize) -> Results {
-        self.has_ttl_format |= envelope.has_ttl_format;
+        self.has_ttl_format |= envelope.format >= 15;
         self.expire_named(&envelope.commands);
         let mut results = Results::new();
         // No simulated command exceeds the limit of a long envelope.

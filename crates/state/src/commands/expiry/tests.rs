@@ -3,7 +3,9 @@
 use std::sync::LazyLock;
 
 use super::*;
-use crate::command::{Compare, KeyRange, LeaseOption, Operand, Query, Relation, Script};
+use crate::command::{
+    Compare, KeyRange, LeaseOption, OPEN_LEASES_FORMAT, Operand, Query, Relation, Script, TTL_FORMAT,
+};
 use crate::{ApplyError, KEPT_MILLIS, OpResult, Output, TxnResult, read_snapshot, write_snapshot};
 
 /// The last key to expire.
@@ -165,11 +167,11 @@ const MINUTE_MILLIS: u64 = 60_000;
 
 /// Returns a state in which 3,000 keys expire at the Unix time of one minute, and `LAST` after a
 /// TTL of one minute.
-fn state_with_deadlines(has_ttl_format: bool) -> State {
+fn state_with_deadlines(format: u8) -> State {
     let mut state = State::bootstrapped(1);
     for name in 0..3 * EXPIRED_MAX.get() as u16 {
         let name = name.to_be_bytes();
-        state.apply_one(Envelope { has_ttl_format, ..txn(put(&name, LeaseOption::UnixMillis(MINUTE_MILLIS))).into() });
+        state.apply_one(Envelope { format, ..txn(put(&name, LeaseOption::UnixMillis(MINUTE_MILLIS))).into() });
     }
     state.apply_one(txn(put(LAST, LeaseOption::TtlMillis(MINUTE_MILLIS))));
     state
@@ -182,7 +184,7 @@ fn apply_clock_entry(state: &mut State, term: u64, time: Timestamp) {
 #[test]
 fn outage_ends_absolute_deadlines_but_no_ttl() {
     let mut data = Vec::new();
-    write_snapshot(&state_with_deadlines(true), &mut data).unwrap();
+    write_snapshot(&state_with_deadlines(TTL_FORMAT), &mut data).unwrap();
     // All members have restarted, or were paused.
     for term in [2, 1] {
         let mut state = read_snapshot(&data[..]).unwrap();
@@ -196,7 +198,7 @@ fn outage_ends_absolute_deadlines_but_no_ttl() {
 
 #[test]
 fn absolute_mass_expiry_does_not_hold_up_reads() {
-    let mut state = state_with_deadlines(true);
+    let mut state = state_with_deadlines(TTL_FORMAT);
     let late = state.log_time().after(MINUTE_MILLIS + 1);
     assert!(!state.has_missed_deadline(1, late));
     assert!(state.has_missed_deadline(2, late), "an election counts as an outage");
@@ -206,7 +208,17 @@ fn absolute_mass_expiry_does_not_hold_up_reads() {
 
 #[test]
 fn older_format_converts_a_deadline_to_a_ttl() {
-    let mut state = state_with_deadlines(false);
+    let mut state = state_with_deadlines(OPEN_LEASES_FORMAT);
     apply_clock_entry(&mut state, 2, Timestamp { clock_millis: 1000, unix_millis: 2 * MINUTE_MILLIS });
     assert_eq!(state.len(), 3 * EXPIRED_MAX.get() + 1);
+}
+
+/// A member that lags can still propose a write in the older format.
+#[test]
+fn format_of_a_plain_put_switches_the_rules() {
+    let mut state = State::bootstrapped(1);
+    state.apply_one(Envelope { format: TTL_FORMAT, ..Command::Put { key: b"plain", value: b"v" }.into() });
+    state.apply_one(txn(put(LAST, LeaseOption::UnixMillis(MINUTE_MILLIS))));
+    apply_clock_entry(&mut state, 2, Timestamp { clock_millis: 1000, unix_millis: 2 * MINUTE_MILLIS });
+    assert_eq!((state.format(), state.get(LAST)), (TTL_FORMAT, None));
 }

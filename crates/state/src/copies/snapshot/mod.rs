@@ -14,13 +14,13 @@ pub use self::read::{InvalidSnapshot, check_snapshot, read_corrupt, read_key_cou
 pub use self::write::{SnapshotCopy, write_snapshot};
 
 /// The first byte of a snapshot. Lower formats were never released.
-const FORMAT: u8 = 10;
+const PLAIN_SNAPSHOT: u8 = 10;
 /// The first byte of a snapshot with *open* leases, which the leader renews in its memory. Version
 /// 0.4 cannot read this format.
-const OPEN_LEASES_FORMAT: u8 = 11;
+const OPEN_LEASES_SNAPSHOT: u8 = 11;
 /// The first byte of a snapshot of a store that has applied an envelope in command format 15. It
 /// adds absolute deadlines and kept values. Version 0.7 cannot read this format.
-const TTL_FORMAT: u8 = 12;
+const TTL_SNAPSHOT: u8 = 12;
 /// The kinds of leases. An open or an absolute lease has one more field.
 const GRANTED_LEASE: u64 = 0;
 const SINGLE_KEY_LEASE: u64 = 1;

@@ -12,13 +12,15 @@ use bytes::Bytes;
 use raftkv_cluster::{COMMAND_BYTES_MAX, MemberId, Timestamp};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::{ABSOLUTE_LEASE, FORMAT, OPEN_LEASE, OPEN_LEASES_FORMAT, SINGLE_KEY_LEASE, STEP_BYTES, TTL_FORMAT};
+use super::{
+    ABSOLUTE_LEASE, OPEN_LEASE, OPEN_LEASES_SNAPSHOT, PLAIN_SNAPSHOT, SINGLE_KEY_LEASE, STEP_BYTES, TTL_SNAPSHOT,
+};
 use crate::State;
 use crate::auth::role::{Permissions, Role};
 use crate::auth::tokens::Token;
 use crate::auth::{Auth, User};
 use crate::clocks::StoreInstant;
-use crate::command;
+use crate::command::{self, OPEN_LEASES_FORMAT, TTL_FORMAT};
 use crate::deletions::DeletedSpan;
 use crate::history::{Author, ChangeStart, Chunk, RevisionOrigin};
 use crate::journal::Journal;
@@ -35,8 +37,8 @@ const PAIR_BYTES_MAX: usize = COMMAND_BYTES_MAX;
 #[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum InvalidSnapshot {
     #[error(
-        "the snapshot has format {0}, but this version of raftkv reads {FORMAT} to {TTL_FORMAT}: use the \
-         version that wrote it"
+        "the snapshot has format {0}, but this version of raftkv reads {PLAIN_SNAPSHOT} to {TTL_SNAPSHOT}: use \
+         the version that wrote it"
     )]
     OtherFormat(u8),
     #[error("the snapshot data is corrupt: {0}")]
@@ -91,11 +93,11 @@ pub fn read_key_count(data: impl Read) -> Result<u64, InvalidSnapshot> {
 
 /// Reads the format, the applied index and the revision.
 fn read_start(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<(), InvalidSnapshot> {
-    match input.array()? {
-        [FORMAT | OPEN_LEASES_FORMAT] => {}
-        [TTL_FORMAT] => state.has_ttl_format = true,
+    state.format = match input.array()? {
+        [PLAIN_SNAPSHOT | OPEN_LEASES_SNAPSHOT] => OPEN_LEASES_FORMAT,
+        [TTL_SNAPSHOT] => TTL_FORMAT,
         [format] => return Err(InvalidSnapshot::OtherFormat(format)),
-    }
+    };
     [state.applied, state.revision] = input.numbers()?;
     Ok(())
 }
@@ -233,7 +235,7 @@ const CORRUPT_HISTORY: InvalidSnapshot = InvalidSnapshot::Corrupt("a part of its
 /// Reads the history, and rebuilds the index of deleted keys from it.
 fn read_history(input: &mut HashedReader<impl Read>, state: &mut State, mode: Mode) -> Result<(), InvalidSnapshot> {
     for _ in 0..input.number()? {
-        let chunk = read_chunk(input, state.has_ttl_format, mode)?;
+        let chunk = read_chunk(input, state.format, mode)?;
         if !state.history.push(chunk, state.revision) {
             return Err(CORRUPT_HISTORY);
         }
@@ -262,7 +264,7 @@ fn index_deleted_keys(state: &mut State) {
     }
 }
 
-fn read_chunk(input: &mut HashedReader<impl Read>, has_ttl_format: bool, mode: Mode) -> Result<Chunk, InvalidSnapshot> {
+fn read_chunk(input: &mut HashedReader<impl Read>, command_format: u8, mode: Mode) -> Result<Chunk, InvalidSnapshot> {
     let mut chunk = Chunk::default();
     chunk.first = input.number()?;
     let [change_count, large_value_count] = input.numbers()?;
@@ -279,7 +281,7 @@ fn read_chunk(input: &mut HashedReader<impl Read>, has_ttl_format: bool, mode: M
         let (revisions, value) = try_unpack(&packed).ok_or(CORRUPT_HISTORY)?;
         chunk.large.push(if mode == Mode::Load { Value::new(value, revisions) } else { placeholder.clone() });
     }
-    let kept_count = if has_ttl_format { input.number()? } else { 0 };
+    let kept_count = if command_format >= TTL_FORMAT { input.number()? } else { 0 };
     for _ in 0..kept_count {
         let (revisions, _) = try_unpack(&input.bytes()?).ok_or(CORRUPT_HISTORY)?;
         // The bytes follow once the whole history is read.
@@ -315,7 +317,7 @@ fn read_leases(
     for _ in 0..input.number()? {
         let [id, ttl_millis] = input.numbers()?;
         let kind = input.number()?;
-        let is_absolute = kind == ABSOLUTE_LEASE && state.has_ttl_format;
+        let is_absolute = kind == ABSOLUTE_LEASE && state.format >= TTL_FORMAT;
         ensure(kind <= OPEN_LEASE || is_absolute, "a lease has an unknown kind")?;
         let is_of_key = kind == SINGLE_KEY_LEASE || is_absolute;
         let unix_millis = if is_absolute { NonZeroU64::new(input.number()?) } else { None };

@@ -8,6 +8,7 @@ use super::*;
 use crate::clocks::StoreInstant;
 use crate::command::{
     Access, AuthChange, Block, Bounds, Command, Envelope, JournalChange, KeyRange, LeaseOption, Op, PasswordHash, ROOT,
+    TTL_FORMAT,
 };
 use crate::deletions::DeletedSpan;
 use crate::{State, Token};
@@ -68,7 +69,7 @@ fn encode(state: &State) -> Vec<u8> {
 fn snapshot_keeps_its_format() {
     let data = encode(&state_with_users(10_000));
     assert_eq!(read_snapshot(&data[..]).unwrap(), state_with_users(10_000));
-    assert_eq!((data[0], data.len(), xxhash_rust::xxh3::xxh3_64(&data)), (FORMAT, GOLDEN.0, GOLDEN.1));
+    assert_eq!((data[0], data.len(), xxhash_rust::xxh3::xxh3_64(&data)), (PLAIN_SNAPSHOT, GOLDEN.0, GOLDEN.1));
 }
 
 const GOLDEN: (usize, u64) = (51_224, 11_697_506_985_769_503_194);
@@ -77,7 +78,7 @@ const GOLDEN: (usize, u64) = (51_224, 11_697_506_985_769_503_194);
 fn additions_of_format_12_keep_their_bytes() {
     let put = |key: &'static [u8], value: Option<&'static [u8]>, lease| {
         let then = vec![Op::Put { key: key.into(), value: value.map(Into::into), lease, prev: false }];
-        Envelope { has_ttl_format: true, ..Command::Txn(vec![Block { then, ..Block::default() }]).into() }
+        Envelope { format: TTL_FORMAT, ..Command::Txn(vec![Block { then, ..Block::default() }]).into() }
     };
     let mut state = State::bootstrapped(1);
     state.apply_one(Command::Put { key: b"kept", value: &[7; 300] });
@@ -113,7 +114,7 @@ fn cut_or_flipped_snapshot_is_rejected() {
     assert_damage_is_rejected(&encode(&state_with_users(10_000)), 997);
     let longer = [&whole[..], &[0]].concat();
     assert!(read_snapshot(&longer[..]).unwrap_err().to_string().contains("trailing bytes"));
-    let other = [&[TTL_FORMAT + 1], &whole[1..]].concat();
+    let other = [&[TTL_SNAPSHOT + 1], &whole[1..]].concat();
     assert!(read_snapshot(&other[..]).unwrap_err().to_string().contains("use the version that wrote it"));
 }
 

@@ -13,12 +13,13 @@ use raftkv_cluster::MemberId;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::{
-    ABSOLUTE_LEASE, FORMAT, GRANTED_LEASE, OPEN_LEASE, OPEN_LEASES_FORMAT, SINGLE_KEY_LEASE, STEP_BYTES, TTL_FORMAT,
+    ABSOLUTE_LEASE, GRANTED_LEASE, OPEN_LEASE, OPEN_LEASES_SNAPSHOT, PLAIN_SNAPSHOT, SINGLE_KEY_LEASE, STEP_BYTES,
+    TTL_SNAPSHOT,
 };
 use crate::State;
 use crate::auth::role::Permissions;
 use crate::auth::{Auth, User};
-use crate::command;
+use crate::command::{self, TTL_FORMAT};
 use crate::deletions::{DeletedSpan, Deletions};
 use crate::history::{Author, ChangeStart, RevisionOrigin};
 use crate::leases::UnplannedElection;
@@ -73,12 +74,12 @@ impl SnapshotCopy {
 /// Returns the oldest format that can hold a state, so that older members can read the snapshot
 /// during an upgrade.
 fn oldest_format(state: &State) -> u8 {
-    if state.has_ttl_format {
-        TTL_FORMAT
+    if state.format >= TTL_FORMAT {
+        TTL_SNAPSHOT
     } else if state.leases.open_count() > 0 {
-        OPEN_LEASES_FORMAT
+        OPEN_LEASES_SNAPSHOT
     } else {
-        FORMAT
+        PLAIN_SNAPSHOT
     }
 }
 
@@ -180,7 +181,7 @@ fn write_chunk(writer: &mut BlockWriter<'_>, nth: usize) -> io::Result<()> {
     writer.encode_list(|state, done, block| {
         block.fill(&state.history.chunk(nth).large[done..], |block, value| block.bytes(&value.packed()))
     })?;
-    if writer.copy.with(|state| state.has_ttl_format)? {
+    if writer.copy.with(|state| state.format >= TTL_FORMAT)? {
         writer.encode(|state, block| block.number(state.history.chunk(nth).kept.len() as u64))?;
         writer.encode_list(|state, done, block| {
             block.fill(&state.history.chunk(nth).kept[done..], |block, value| {

@@ -43,7 +43,7 @@ pub(crate) use self::checks::ENCODED_BYTES_MAX;
 pub use self::checks::{check_key, fits_log_entry};
 pub(crate) use self::long::LongWrites;
 use self::plan::WritePlan;
-use crate::command::{Block, Command, Envelope, Identity, LeaseOption, Op, hash, prefers_ttl_format};
+use crate::command::{Block, Command, Envelope, Identity, LeaseOption, Op, depends_on_format, hash};
 use crate::service::retry::{ProposalResult, Retry};
 use crate::service::{Caller, Consistency, Error, Header, Result, Revisioned, Session};
 use crate::state::{ApplyError, CommandResult, Cost, OpResult, Output, Requirement, Results, TxnResult, WorkLimit};
@@ -129,8 +129,9 @@ impl Session<'_> {
     /// it is empty.
     pub(crate) async fn propose(&self, envelope: &Envelope<'_>, callers: &[&Caller]) -> ProposalResult {
         self.service.bootstrap_auth().await?;
-        // A member of a new cluster learns the command format from the first entries.
-        if command_format(&self.service.log) == 0 && prefers_ttl_format(&envelope.commands) {
+        // A member of a new cluster learns the command format from the first entries. Only a command
+        // whose effect depends on the format waits for that.
+        if command_format(&self.service.log) == 0 && depends_on_format(&envelope.commands) {
             Box::pin(self.service.caught_up()).await?;
         }
 
