@@ -2,27 +2,13 @@
 
 use std::ffi::OsStr;
 use std::fs;
-use std::path::Path;
 
 use raftkv_base::message::quote;
 use raftkv_data_dir::member_directory::nested_store;
 use raftkv_log::offline::IDENTITY;
 
 use crate::Config;
-use crate::sources::{SettingSource, Settings, Variables, variable_for};
-
-/// Names the volume of the image. Only the image sets this variable.
-const VOLUME_VARIABLE: &str = "RAFTKV_IMAGE_DATA_DIR";
-
-/// Returns the data directory that the environment names: in `RAFTKV_DATA_DIR`, or as the volume of
-/// the image.
-pub fn data_dir(variables: &Variables) -> Option<&Path> {
-    variables.get(OsStr::new(&variable_for("data-dir"))).map(Path::new).or(volume(variables))
-}
-
-fn volume(variables: &Variables) -> Option<&Path> {
-    variables.get(OsStr::new(VOLUME_VARIABLE)).filter(|dir| !dir.is_empty()).map(Path::new)
-}
+use crate::sources::{SettingSource, Settings, Variables, image_volume, variable_for};
 
 impl Config {
     /// Applies the defaults of the image, if this process runs in it.
@@ -30,7 +16,7 @@ impl Config {
     /// Fails if the file names another data directory than the volume, although the volume has a
     /// store. The image of 0.7 ignored that key, so the member would lose its data in an upgrade.
     pub fn apply_image_defaults(&mut self, settings: &mut Settings, variables: &Variables) -> Result<(), String> {
-        let Some(volume) = volume(variables).filter(|_| !self.temporary) else { return Ok(()) };
+        let Some(volume) = image_volume(variables).filter(|_| !self.temporary) else { return Ok(()) };
         self.listens_on_all_interfaces = true;
 
         // A single member would listen only on loopback, which a published port cannot reach. The

@@ -10,7 +10,7 @@ mod data_dir;
 pub mod etcd;
 mod etcd_api;
 mod file;
-pub mod image;
+mod image;
 pub mod kind;
 mod logging;
 pub mod ranges;

@@ -7,7 +7,7 @@
 use std::any::TypeId;
 use std::ffi::{OsStr, OsString};
 use std::fmt::{self, Display};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgMatches, Command};
@@ -19,7 +19,7 @@ use crate::file::FileSetting;
 use crate::kind::{FlagKind, check_path, reject_empty};
 pub use crate::variables::Variables;
 use crate::variables::{is_service_link, reject_typos};
-use crate::{file, image, values};
+use crate::{file, values};
 
 /// The command that starts a server.
 pub const SERVE_COMMAND: &str = "serve";
@@ -215,7 +215,7 @@ impl<'a> SettingSources<'a> {
     /// Whether a flag or a variable decides the data directory.
     fn names_data_dir(&self) -> bool {
         let is_typed = ["data_dir", TEMPORARY].iter().any(|id| self.command_line.get(id).is_some());
-        is_typed || self.variables.and_then(image::data_dir).is_some()
+        is_typed || self.variables.and_then(named_data_dir).is_some()
     }
 
     /// Returns the source that decides a flag, and its value.
@@ -247,6 +247,19 @@ impl<'a> SettingSources<'a> {
         let is_unset = value.is_empty() && !FlagKind::of(flag).is_protective;
         if is_unset || is_service_link(&variable, value) { None } else { Some((variable, value)) }
     }
+}
+
+/// Names the volume of the image. Only the image sets this variable.
+const VOLUME_VARIABLE: &str = "RAFTKV_IMAGE_DATA_DIR";
+
+/// Returns the data directory that the environment names: in `RAFTKV_DATA_DIR`, or as the volume of
+/// the image.
+pub(crate) fn named_data_dir(variables: &Variables) -> Option<&Path> {
+    variables.get(OsStr::new(&variable_for("data-dir"))).map(Path::new).or(image_volume(variables))
+}
+
+pub(crate) fn image_volume(variables: &Variables) -> Option<&Path> {
+    variables.get(OsStr::new(VOLUME_VARIABLE)).filter(|dir| !dir.is_empty()).map(Path::new)
 }
 
 /// Returns the environment variable for a flag: `RAFTKV_DATA_DIR` for `data-dir`.

@@ -13,7 +13,7 @@ use crate::file::{self, empty_file_error};
 use crate::kind::reject_empty;
 use crate::sources::Variables;
 use crate::values::boolean;
-use crate::{DeferredLogLine, image};
+use crate::{DeferredLogLine, sources};
 
 /// The settings that select the data directory or the cluster. etcd takes an empty value for the
 /// default, with which the member would start an empty store after a failed substitution.
@@ -129,7 +129,7 @@ pub fn read(
     };
     let file = read_file(&path, notices)?;
     // The file replaces etcd's flags and variables, so only raftkv's can name the data directory.
-    if file.0.is_empty() && image::data_dir(variables).is_none() {
+    if file.0.is_empty() && sources::named_data_dir(variables).is_none() {
         return Err(empty_file_error(path.as_ref()));
     }
     for value in values.iter() {

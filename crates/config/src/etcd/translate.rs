@@ -99,7 +99,7 @@ impl Translation<'_> {
     /// Returns the data directory of the member `name`.
     fn data_dir(&self, name: &str, variables: &Variables) -> PathBuf {
         let default_dir = PathBuf::from(format!("{name}.etcd"));
-        let own_dir = crate::image::data_dir(variables);
+        let own_dir = crate::sources::named_data_dir(variables);
         match (self.values.text("data-dir"), own_dir) {
             (Some(path), _) => PathBuf::from(path),
             // If etcd's default directory exists, it may hold data, and overrides the variable.

@@ -17,13 +17,13 @@ use raftkv_channels::{JoinRequest, JoinerDirectory};
 use raftkv_cluster::discovery::{ClusterView, DiscoveryError};
 use raftkv_cluster::{ClusterId, Member, MemberId, PeerUrl, format_urls};
 use raftkv_transport::PeerEvent;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use super::environment::Environment;
-use super::survey::{Survey, awaits, has_run_at};
+use super::survey::{Survey, awaits, describe, has_run_at};
 
 /// The interval between surveys while the member has no leader, changes its URL, is restored and
 /// still alone, has new inbound peers, or knows of another cluster.
@@ -319,13 +319,6 @@ impl Move {
             self.last_error = error;
         }
     }
-}
-
-/// Returns the node's view of its cluster, or `None` if it has stopped.
-pub(super) async fn describe(node: &mpsc::Sender<PeerEvent>) -> Option<ClusterView> {
-    let (reply, view) = oneshot::channel();
-    node.send(PeerEvent::Describe { reply }).await.ok()?;
-    view.await.ok()
 }
 
 /// Keeps inviting `url` while `is_missing` holds for this member's view. Each URL has its own task,

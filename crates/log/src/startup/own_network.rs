@@ -16,7 +16,7 @@ use tracing::{info, warn};
 
 use super::listen::{is_own, look_up};
 use super::listen_rule::{Facts, Route, neighbors, omits_private_networks};
-use super::monitor::describe;
+use super::survey::describe;
 use crate::options::Startup;
 
 /// How often a running member looks for new addresses of its machine, such as a floating one.

@@ -9,6 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use raftkv_base::blocking;
 use raftkv_cluster::discovery::{ClusterView, DiscoveryError, Report};
 use raftkv_cluster::{ClusterId, PeerUrl};
+use raftkv_transport::PeerEvent;
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
 /// The maximum number of URLs in a survey. Further ones count as unreachable.
@@ -129,4 +131,11 @@ pub fn has_run_at(view: &ClusterView, urls: &[PeerUrl]) -> bool {
 /// Whether the cluster of `view` was restored, and its former member at `urls` has yet to join.
 pub fn awaits(view: &ClusterView, urls: &[PeerUrl]) -> bool {
     view.had_member_at(urls) && view.member_at(urls).is_none()
+}
+
+/// Returns the node's view of its cluster, or `None` if it has stopped.
+pub(super) async fn describe(node: &mpsc::Sender<PeerEvent>) -> Option<ClusterView> {
+    let (reply, view) = oneshot::channel();
+    node.send(PeerEvent::Describe { reply }).await.ok()?;
+    view.await.ok()
 }

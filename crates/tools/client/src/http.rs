@@ -12,7 +12,7 @@ use raftkv_tls::{ClientConfig, ClientSettings};
 
 use crate::credentials::Credentials;
 use crate::error::Error;
-use crate::failover::Liveness;
+use crate::liveness::Liveness;
 use crate::pool::{Pool, is_https, is_loopback, parse_endpoints};
 use crate::retry::FailedAttempts;
 

@@ -45,6 +45,7 @@ mod http;
 mod keep_alive;
 mod keys;
 mod leases;
+mod liveness;
 mod lock;
 mod pool;
 mod request;
