@@ -133,7 +133,7 @@ fn status_and_member_list_name_dead_members() {
     wait_for_status(0, &["The cluster is healthy. It accepts writes, and tolerates 1 failure."]);
     cluster.nodes[2].kill();
     let summary = "The cluster has 1 problem. It accepts writes, but tolerates no failure.";
-    let removal = format!("`raftkv member remove 3 --endpoints={}`", cluster.nodes[0].endpoint());
+    let removal = format!("`raftkv member remove 3 {first}`");
     let table = wait_for_status(1, &[summary, "MemberUnreachable: member 3 (", "refused", &removal]);
     assert_eq!(column(&table, "HEALTH"), ["healthy", "healthy", "unreachable"]);
     cluster.nodes[1].kill();

@@ -45,3 +45,33 @@ fn undo_of_two_bad_pushes_suggests_a_revert() {
     paste(&shell, &why);
     assert_eq!(shell.must_run("list"), "web/a\tgood\nweb/b\tgood\n");
 }
+
+#[test]
+fn blocked_undo_never_suggests_reverting_everything() {
+    let cluster = Cluster::start(1);
+    let (node, shell) = (&cluster.nodes[0], Shell::new(&cluster));
+    let keys = (0..4).flat_map(|n| [format!("config/{n}"), format!("flags/{n}")]);
+    block_on(node.client().txn(&Txn { then: keys.map(|key| Op::put(key, "bad")).collect(), ..Txn::new() })).unwrap();
+    node.must_put("config/1", "worse");
+
+    let (_, _, why) = shell.run("undo 2 --yes");
+    assert!(why.contains("revert each affected key or prefix to revision 1") && !why.contains("--all"), "{why}");
+    let (_, _, why) = shell.run("undo 2 --prefix config/ --yes");
+    assert!(why.contains("--prefix --to 1`, which also reverts all other keys with that prefix"), "{why}");
+}
+
+/// Without its flags, the suggested command would undo that revision of the environment's cluster.
+#[test]
+fn hint_reaches_the_same_cluster() {
+    let (usual, other) = (Cluster::start(1), Cluster::start(1));
+    let (node, shell) = (&other.nodes[0], Shell::new(&usual));
+    node.must_put("k", "good");
+    node.must_put("k", "bad");
+    let value = || shell.must_run(&format!("get k --endpoints {}", node.endpoint())).trim().to_owned();
+    for line in ["undo --yes 3", "revert --yes k --to 2"] {
+        let (_, _, notes) = shell.run(&format!("{line} --endpoints {}", node.endpoint()));
+        assert_eq!(value(), "good", "{notes}");
+        paste(&shell, &notes);
+        assert_eq!(value(), "bad", "{notes}");
+    }
+}

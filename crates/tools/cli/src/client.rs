@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use raftkv_base::message::quote;
 use raftkv_base::typed_path;
 use raftkv_client::{Client, Error, MemberId, Update, Watch};
 use raftkv_config::kind::Declare;
@@ -41,8 +42,9 @@ pub trait ClientCommand: Args {
     /// own then uses the user's instead.
     fn honor_timeout(&mut self) {}
 
-    /// Tells the command that `--endpoints` differs from what the environment would give.
-    fn honor_endpoints(&mut self) {}
+    /// Gives the command the flags with which a command that it suggests reaches the same cluster as
+    /// the same user. They are quoted for a shell.
+    fn keep_connection_flags(&mut self, _: Vec<String>) {}
 
     /// Gives the security flags to a command that prints them, or that needs [`reload`].
     fn keep_security(&mut self, _: &Security) {}
@@ -119,9 +121,11 @@ impl<R: ClientCommand> RemoteCommand<R> {
         if timeout.is_some() {
             self.request.honor_timeout();
         }
+        let mut connection_flags = security.to_flags();
         if endpoints != env::var("RAFTKV_ENDPOINTS").as_deref().unwrap_or(DEFAULT_ENDPOINT) {
-            self.request.honor_endpoints();
+            connection_flags.push(format!("--endpoints={}", quote(&endpoints)));
         }
+        self.request.keep_connection_flags(connection_flags);
         self.request.keep_security(&security);
         let client = report_retries(security.client(&endpoints)?.timeout(timeout.unwrap_or(TIMEOUT_DEFAULT)));
         let mut out = Printer::new(output.unwrap_or_else(|| self.request.default_output()));

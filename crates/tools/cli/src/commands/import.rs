@@ -83,6 +83,10 @@ pub struct Import {
 }
 
 impl ClientCommand for Import {
+    fn keep_connection_flags(&mut self, flags: Vec<String>) {
+        self.differences.connection_flags = flags;
+    }
+
     async fn send(mut self, client: &Client, out: &mut Printer) -> Result<()> {
         let ranges = [Range::Prefix(self.prefix.clone().unwrap_or_default().into_bytes())];
         let (source, guarantee) = match (&self.files, &self.source) {

@@ -58,6 +58,10 @@ pub struct Revert {
 }
 
 impl ClientCommand for Revert {
+    fn keep_connection_flags(&mut self, flags: Vec<String>) {
+        self.differences.connection_flags = flags;
+    }
+
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let ranges = self.keys.ranges()?;
         let mut source = self.source.open();
@@ -100,6 +104,6 @@ impl Revert {
     /// Returns the command that reverts the same keys to `revision`.
     fn way_back(&self, revision: u64) -> String {
         let selection = Selection { names: self.keys.names.clone(), are_prefixes: self.keys.prefix };
-        selection.revert(revision, &self.differences.options().selecting_flags())
+        selection.revert(revision, &self.differences.options().suggested_flags())
     }
 }

@@ -49,6 +49,10 @@ pub struct Undo {
 }
 
 impl ClientCommand for Undo {
+    fn keep_connection_flags(&mut self, flags: Vec<String>) {
+        self.differences.connection_flags = flags;
+    }
+
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let mut source = self.source.open();
         source.select_own_backups(client).await?;

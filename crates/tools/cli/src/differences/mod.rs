@@ -50,6 +50,8 @@ pub struct DifferenceArgs {
 
     #[arg(skip)]
     are_files: bool,
+    #[arg(skip)]
+    pub connection_flags: Vec<String>,
 }
 
 impl DifferenceArgs {
@@ -61,7 +63,8 @@ impl DifferenceArgs {
 
     pub fn options(&self) -> ReconcileOptions {
         let DifferenceArgs { dry_run, include_leased, exclude_leased, are_files, .. } = *self;
-        ReconcileOptions { dry_run, include_leased, exclude_leased, exclude: self.exclude.clone(), are_files }
+        let (exclude, connection_flags) = (self.exclude.clone(), self.connection_flags.clone());
+        ReconcileOptions { dry_run, include_leased, exclude_leased, exclude, are_files, connection_flags }
     }
 
     /// Returns a report that prints the differences to `out`.

@@ -30,6 +30,18 @@ impl Selection {
         Selection::prefix(typeable(&first[..common]))
     }
 
+    /// Returns the advice to revert a selection that may be wider than the keys that it covers.
+    ///
+    /// A revert takes back every later write in its selection. So the advice says that for a prefix,
+    /// and never offers a command for the whole store.
+    pub fn advise_revert(&self, revision: u64, flags: &[String]) -> String {
+        if self.names.iter().all(String::is_empty) {
+            return format!("revert each affected key or prefix to revision {revision}");
+        }
+        let others = if self.are_prefixes { ", which also reverts all other keys with that prefix" } else { "" };
+        format!("run `{}`{others}", self.revert(revision, flags))
+    }
+
     /// Returns the command that reverts the keys to a revision. `flags` are already quoted.
     pub fn revert(&self, revision: u64, flags: &[String]) -> String {
         let flags = String::from_iter(flags.iter().map(|flag| format!(" {flag}")));

@@ -143,7 +143,7 @@ impl<'a> Reconcile<'a> {
         if self.guarantee != Guarantee::EachKey {
             self.check_whole_range(report, &found, is_atomic)?;
         }
-        warn_unless_atomic(transactions, self.observer);
+        warn_unless_atomic(transactions, false, self.observer);
         let is_reversible =
             check_reversible(self.client, &self.ranges[0], found.revision, counts, self.observer).await?;
         let reversible_to = is_reversible.then_some(found.revision);
@@ -257,7 +257,8 @@ impl<'a> Reconcile<'a> {
         let is_written = counts.total() > 0;
         if let (true, Guarantee::WholeRange { .. }, [Range::Prefix(prefix)]) = (is_written, self.guarantee, self.ranges)
         {
-            whole_range::suggest_undo(prefix, is_atomic.then_some(revision), reversible_to, self.observer);
+            let flags = &self.options.connection_flags;
+            whole_range::suggest_undo(prefix, is_atomic.then_some(revision), reversible_to, flags, self.observer);
         }
 
         // A later write of another client does not make a fully guarded change fail.

@@ -19,6 +19,8 @@ pub struct ReconcileOptions {
     pub exclude: Vec<String>,
     /// Whether the keys are files. A name in `exclude` can then be a directory.
     pub are_files: bool,
+    /// The quoted flags with which a suggested command reaches the same cluster as the same user.
+    pub connection_flags: Vec<String>,
 }
 
 impl ReconcileOptions {
@@ -34,11 +36,12 @@ impl ReconcileOptions {
         is_name_of(name, key) || ends.any(|end| is_name_of(name.trim_end_matches('/'), &key[..end]))
     }
 
-    /// Returns the flags that decide which keys are written, for a suggested command.
-    pub fn selecting_flags(&self) -> Vec<String> {
+    /// Returns the flags with which a suggested command writes the same keys of the same cluster.
+    pub fn suggested_flags(&self) -> Vec<String> {
         let leased = [(self.include_leased, "--include-leased"), (self.exclude_leased, "--exclude-leased")];
         let leased = leased.into_iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag.to_owned());
-        leased.chain(self.exclude.iter().map(|name| flag_with_value("--exclude", name))).collect()
+        let excluded = self.exclude.iter().map(|name| flag_with_value("--exclude", name));
+        leased.chain(excluded).chain(self.connection_flags.iter().cloned()).collect()
     }
 
     pub(super) fn leased(&self) -> Leased {

@@ -68,12 +68,13 @@ impl Limits {
     }
 }
 
-/// Tells the user if a change takes several transactions.
-pub fn warn_unless_atomic(transactions: usize, observer: Observer) {
+/// Tells the user if a change takes several transactions, and what an interruption does.
+pub fn warn_unless_atomic(transactions: usize, is_on_member: bool, observer: Observer) {
     if transactions > 1 {
+        let interruption = if is_on_member { "the member still finishes it" } else { "run it again" };
         observer.warn(format_args!(
             "this change is not atomic: it takes {transactions} transactions, and clients see each of them. If the \
-             command is interrupted, run it again"
+             command is interrupted, {interruption}"
         ));
     }
 }

@@ -84,16 +84,23 @@ fn refuse(why: &str) -> Result<()> {
 }
 
 /// Suggests the command that takes a push back. `revision` is that of an atomic push.
-pub fn suggest_undo(prefix: &[u8], revision: Option<u64>, reversible_to: Option<u64>, observer: Observer) {
+pub fn suggest_undo(
+    prefix: &[u8],
+    revision: Option<u64>,
+    reversible_to: Option<u64>,
+    flags: &[String],
+    observer: Observer,
+) {
     let prefix = &*String::from_utf8_lossy(prefix);
     match (revision, reversible_to) {
         (Some(revision), _) => {
             // Without the prefix, `undo` needs the permission to read all keys.
             let undo = format!("raftkv undo {revision} {}", flag_with_value("--prefix", prefix));
+            let undo = [&[undo], flags].concat().join(" ");
             observer.warn(format_args!("wrote revision {revision}; to take it back, run `{undo}`"));
         }
         (None, Some(before)) => {
-            let revert = Selection::prefix(prefix).revert(before, &[]);
+            let revert = Selection::prefix(prefix).revert(before, flags);
             observer.warn(format_args!("wrote several revisions; to take them back, run `{revert}`"));
         }
         (None, None) => {}

@@ -10,7 +10,6 @@ use std::collections::BTreeSet;
 
 use clap::Args;
 use raftkv_base::counted;
-use raftkv_base::message::quote;
 use raftkv_client::{Client, Status};
 use raftkv_diagnosis::{ClusterProblem, Verdict, complete};
 use serde_json::{Value, json};
@@ -19,7 +18,6 @@ use self::wrap::wrap;
 use super::{ClientCommand, CommandError, OutputFormat, Printer, Result};
 use crate::endpoints::ask_all;
 use crate::error::{FAILED, print_to_stderr, probe_failure};
-use crate::security::Security;
 
 /// The width of the output in the table format.
 const LINE_CHARS_MAX: usize = 100;
@@ -47,14 +45,11 @@ pub struct ShowStatus {
     #[arg(skip)]
     has_set_timeout: bool,
     #[arg(skip)]
-    has_set_endpoints: bool,
-    #[arg(skip)]
-    security_flags: Vec<String>,
+    connection_flags: Vec<String>,
 }
 
 /// What an endpoint has responded.
 struct EndpointResponse {
-    endpoint: String,
     status: Status,
     verdict: Verdict,
 }
@@ -68,12 +63,8 @@ impl ClientCommand for ShowStatus {
         self.has_set_timeout = true;
     }
 
-    fn honor_endpoints(&mut self) {
-        self.has_set_endpoints = true;
-    }
-
-    fn keep_security(&mut self, security: &Security) {
-        self.security_flags = security.to_flags();
+    fn keep_connection_flags(&mut self, flags: Vec<String>) {
+        self.connection_flags = flags;
     }
 
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
@@ -101,10 +92,8 @@ impl ClientCommand for ShowStatus {
                 let slow_parts =
                     [response].into_iter().chain(&responses).find_map(|one| one.verdict.slow_parts.clone());
                 let mut verdict = Verdict { slow_parts, ..response.verdict.clone() };
-                let mut flags = self.security_flags;
-                flags.extend(self.has_set_endpoints.then(|| format!("--endpoints={}", quote(&response.endpoint))));
                 for problem in &mut verdict.problems {
-                    problem.action = add_flags(&problem.action, &flags);
+                    problem.action = add_flags(&problem.action, &self.connection_flags);
                 }
                 print_verdict(&response.status, &verdict, out)?;
             }
@@ -149,7 +138,7 @@ async fn ask_endpoints(
                     complete(&mut verdict, other);
                 }
                 let json = json!({ "endpoint": endpoint, "verdict": verdict, "status": status });
-                responses.push(EndpointResponse { endpoint: endpoint.clone(), status, verdict });
+                responses.push(EndpointResponse { status, verdict });
                 json
             }
             Err(error) => {

@@ -74,7 +74,7 @@ impl Undo<'_> {
         report.writes(&writes)?;
         self.check_blocked(report, &revision, &plan)?;
         check_quota(client, plan.tally.counts).await?;
-        warn_unless_atomic(plan.transactions.len(), observer);
+        warn_unless_atomic(plan.transactions.len(), is_on_member, observer);
         let is_reversible = decisions.is_atomic
             || check_reversible(client, &first_key(&revision), decisions.revision, plan.tally.counts, observer).await?;
         if writes.iter().any(Difference::has_lease) {
@@ -136,20 +136,21 @@ impl Undo<'_> {
         let revert = || {
             let keys = Vec::from_iter(revision.keys.iter().map(ChangedKey::key));
             let selection = self.prefix.map_or_else(|| Selection::covering(&keys), Selection::prefix);
-            let mut flags = self.options.common.selecting_flags();
+            let mut flags = self.options.common.suggested_flags();
             flags.extend(self.from.map(|url| flag_with_value("--from", url)));
-            selection.revert(revision.number - 1, &flags)
+            selection.advise_revert(revision.number - 1, &flags)
         };
         match reason {
             Reason::Changed => format!(
-                "to take back the newer writes too, run `{}`. To keep them and undo the rest, add --exclude-changed",
+                "to keep the newer writes and undo the rest, add --exclude-changed. To take them back too, {}",
                 revert()
             ),
-            Reason::Unknown => format!("run `{}`, or skip it with --exclude", revert()),
+            Reason::Unknown => format!("skip it with --exclude, or {}", revert()),
             Reason::Leased => "add --include-leased or --exclude-leased".into(),
-            Reason::LeaseEnded => {
-                "skip it with --exclude-leased, or restore its value with `revert --include-leased`".into()
-            }
+            Reason::LeaseEnded => format!(
+                "skip it with --exclude-leased, or restore its value with `raftkv revert KEY --to {} --include-leased`",
+                revision.number - 1
+            ),
             Reason::TooLarge => "see --max-value-bytes, or skip it with --exclude".into(),
             Reason::Forbidden => "narrow the undo with --prefix, or skip it with --exclude".into(),
         }
@@ -160,6 +161,7 @@ impl Undo<'_> {
     fn suggest_undo(&self, done: &Plan<'_>, before: Option<u64>) {
         let writes = done.writes();
         let mut flags = Vec::from_iter(writes.iter().any(Difference::has_lease).then(|| "--include-leased".to_owned()));
+        flags.extend_from_slice(&self.options.common.connection_flags);
         if writes.is_empty() {
             // Other clients have changed all keys.
         } else if done.is_atomic {
@@ -169,10 +171,9 @@ impl Undo<'_> {
             self.observer.warn(format_args!("wrote revision {}; to take it back, run `{undo}`", done.revision));
         } else if let Some(before) = before {
             let revert =
-                Selection::covering(&Vec::from_iter(writes.iter().map(Difference::key))).revert(before, &flags);
-            self.observer.warn(format_args!(
-                "wrote several revisions; to take them back, along with later writes, run `{revert}`"
-            ));
+                Selection::covering(&Vec::from_iter(writes.iter().map(Difference::key))).advise_revert(before, &flags);
+            self.observer
+                .warn(format_args!("wrote several revisions; to take them back, along with later writes, {revert}"));
         }
     }
 }
