@@ -7,7 +7,6 @@
 //! Clients choose the IDs, so the hash function has a secret key. That key differs between members.
 //! The state is deterministic nevertheless, because the index offers no way to iterate.
 
-use std::array;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
@@ -21,7 +20,8 @@ const SHARDS: usize = 512;
 #[derive(Debug, Clone)]
 pub struct Index {
     hasher: RandomState,
-    shards: Arc<[Arc<HashTable<Slot>>; SHARDS]>,
+    /// Empty until the first insertion, because each script runs on a new state without results.
+    shards: Arc<Vec<Arc<HashTable<Slot>>>>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -35,8 +35,7 @@ struct Slot {
 impl Default for Index {
     #[expect(clippy::disallowed_methods, reason = "no result depends on the key of the hash function")]
     fn default() -> Self {
-        let empty = Arc::default();
-        Index { hasher: RandomState::new(), shards: Arc::new(array::from_fn(|_| Arc::clone(&empty))) }
+        Index { hasher: RandomState::new(), shards: Arc::default() }
     }
 }
 
@@ -44,7 +43,7 @@ impl Index {
     /// Returns the position of an ID. `has_id` tells whether the result at a position has that ID.
     pub fn find(&self, id: &[u8], has_id: impl Fn(Position) -> bool) -> Option<Position> {
         let (shard, tag) = self.hash(id);
-        let slot = self.shards[shard].find(table_hash(tag), |slot| slot.tag == tag && has_id(slot.position))?;
+        let slot = self.shards.get(shard)?.find(table_hash(tag), |slot| slot.tag == tag && has_id(slot.position))?;
         Some(slot.position)
     }
 
@@ -70,7 +69,9 @@ impl Index {
     }
 
     fn shard_mut(&mut self, shard: usize) -> &mut HashTable<Slot> {
-        Arc::make_mut(&mut Arc::make_mut(&mut self.shards)[shard])
+        let shards = Arc::make_mut(&mut self.shards);
+        shards.resize_with(SHARDS, Arc::default);
+        Arc::make_mut(&mut shards[shard])
     }
 }
 
