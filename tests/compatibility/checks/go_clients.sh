@@ -89,6 +89,7 @@ check_go_keepalive() {
     local frozen
     frozen=$("${plain[@]}" status | awk '$1 == 1 { print $2 }')
     kill -STOP "$frozen"
+    # shellcheck disable=SC2016 # The program is awk's.
     wait_until awk '/failed/ { failed = 1 } failed && $1 == 30 { found = 1 } END { exit !found }' reader.log
     kill -CONT "$frozen"
 }
