@@ -266,7 +266,7 @@ fn backup_to_a_new_key_never_replaces_another() {
     // The second size needs a multipart upload.
     for megabytes in [0, 6] {
         for nth in 0..megabytes {
-            cluster.nodes[0].must_put(&format!("k{nth}"), &"x".repeat(1 << 20));
+            cluster.nodes[0].must_put(&format!("k{nth}"), "x".repeat(1 << 20));
         }
         set_conditions(Conditions::LostRace);
         shell.must_fail(&format!("backup s3://bucket/taken-{megabytes}"), 3, &["another program has created it"]);
