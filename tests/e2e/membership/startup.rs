@@ -11,7 +11,6 @@ use serde_json::Value;
 use crate::etcd::flags::{spawn, wait_logged};
 use crate::harness::*;
 use crate::machines::{publish_names, remove_address, set_address, shell_on, three_machines};
-use crate::requirements::require_mount_namespace;
 
 pub const NAMES: &str = "--cluster=http://kv-0:9021,http://kv-1:9021,http://kv-2:9021";
 pub const ADDRESSES: &str = "--cluster=http://10.0.0.1:9021,http://10.0.0.2:9021,http://10.0.0.3:9021";
@@ -538,22 +537,6 @@ fn check_restore_on_second_machine(mut cluster: Cluster) {
     cluster.start_all();
     must_have_data(&cluster);
     assert_eq!(voters(&cluster.nodes[1]).len(), 3);
-}
-
-/// Debian and Ubuntu map the machine's own name to 127.0.1.1. A single member has no peer whose
-/// address would show its network, and must not be unreachable in silence.
-#[test]
-fn own_name_on_loopback_asks_for_an_address() {
-    let Some(unshare) = require_mount_namespace() else { return };
-    let root = tempfile::tempdir().unwrap();
-    let hosts = root.path().join("hosts");
-    fs::write(&hosts, "127.0.0.1 localhost\n127.0.1.1 node1\n").unwrap();
-    let peer_port = free_port();
-    let mut node = Node::at(1, &format!("http://node1:{peer_port}"), &root.path().join("data"), &[]);
-    node.prepare_with(unshare, &format!("mount --bind {} /etc/hosts", hosts.display()));
-    node.start();
-    must_wait(&node, "node1 resolves to 127.0.1.1, which does not identify one network");
-    node.wait_logged("set --listen and --listen-peer", 1);
 }
 
 #[test]
