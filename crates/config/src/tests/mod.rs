@@ -24,9 +24,10 @@ const RECIPIENTS: [&str; 2] = [
 /// Returns each flag whose absence exposes or loses data, with a value other than its default.
 fn protective_flags() -> Value {
     let urls = ["http://a:1", "http://b:1"];
+    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/systemd/raftkv.toml");
     json!({
         "id": 2, "cluster": urls, "join": urls, "advertise-peer": urls, "data-dir": "data",
-        "config": "/dev/null", "auto-rejoin": false, "redis-scripts": false, "listen-peer": ["a:1", "b:1"],
+        "config": file, "auto-rejoin": false, "redis-scripts": false, "listen-peer": ["a:1", "b:1"],
         "tls-require-client-cert": true, "tls-cert-login": false,
         "tls12-cipher-suites": ["TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384"],
         "secret-file": "secret", "tls-cert": "a.pem", "tls-key": "a.pem", "tls-client-ca": "a.pem",
