@@ -163,6 +163,7 @@ impl StoredResults {
         self.expired = 0;
         let Some((first, _)) = self.queue.iter_from(self.waiting).next() else {
             self.queue = Queue::default();
+            self.index = Index::default();
             self.waiting = Position::default();
             return;
         };

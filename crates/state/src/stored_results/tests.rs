@@ -108,7 +108,7 @@ fn memory_follows_the_estimate_and_is_returned() {
         assert!(held_bytes as u64 <= results.size_bytes() + 70_000, "{held_bytes} in minute {minute}");
     }
     assert_eq!(results.size_bytes(), 0);
-    assert!(held_bytes < 26_000, "{held_bytes}");
+    assert!(held_bytes < 1000, "{held_bytes}");
 }
 
 #[test]
