@@ -1,4 +1,4 @@
-"""Writes results to docs/performance/ as markdown tables and SVG plots."""
+"""Formats results as markdown tables and SVG plots."""
 
 import math
 import statistics
@@ -7,6 +7,7 @@ from html import escape
 from pathlib import Path
 
 PAGES = Path("docs/performance")
+PLOTS = Path("target/bench/plots")
 COLORS = {"raftkv": "#c2410c", "previous": "#fdba74", "etcd": "#1d4ed8"}
 
 
@@ -133,5 +134,5 @@ def legend(systems, width):
 
 
 def save(name, lines):
-    PAGES.mkdir(parents=True, exist_ok=True)
-    (PAGES / name).write_text("\n".join(lines) + "\n</svg>\n")
+    PLOTS.mkdir(parents=True, exist_ok=True)
+    (PLOTS / name).write_text("\n".join(lines) + "\n</svg>\n")

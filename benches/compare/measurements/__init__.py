@@ -23,36 +23,36 @@ from . import (
 
 # The numbers of these are stored in docs/performance/, and `summary.TABLES` selects rows from them.
 PUBLISHED = {
-    "writes": reads_and_writes.writes,
     "steady": steady.steady,
-    "latency": reads_and_writes.latency,
-    "reads": reads_and_writes.reads,
     "api": reads_and_writes.api,
-    "secure": reads_and_writes.secure,
-    "large-values": reads_and_writes.large_values,
     "lone": reads_and_writes.lone,
     "objects": kubernetes.objects,
-    "lists": kubernetes.lists,
-    "watches": kubernetes.watches,
-    "distance": kubernetes.distance,
-    "kubernetes": kubernetes.kubernetes,
     "redis": redis.redis_mixes,
     "operations": operations.operations,
     "memory": large_store.memory,
     "failover": availability.failover,
     "stalls": stalls.stalls,
+    "peak-memory": large_store.peak_memory,
+    "renewals": disk.renewals,
+    "slow-faults": slow_faults.under_slow_faults,
+}
+# These only print their results.
+ON_REQUEST = {
+    "writes": reads_and_writes.writes,
+    "latency": reads_and_writes.latency,
+    "reads": reads_and_writes.reads,
+    "secure": reads_and_writes.secure,
+    "large-values": reads_and_writes.large_values,
+    "lists": kubernetes.lists,
+    "watches": kubernetes.watches,
+    "distance": kubernetes.distance,
+    "kubernetes": kubernetes.kubernetes,
     "start": availability.start,
     "space": disk.space,
     "rejoin": availability.rejoin,
     "wear": disk.wear,
-    "renewals": disk.renewals,
     "floors": overhead.floors,
-    "peak-memory": large_store.peak_memory,
-    "slow-faults": slow_faults.under_slow_faults,
     "catch-up": catch_up.catch_up_after_outages,
-}
-# These only print their results.
-ON_REQUEST = {
     "growth": large_store.growth,
     "light": overhead.light,
     "overload": availability.overload,

@@ -43,7 +43,7 @@ def latency(bench):
                 clusters.remove(cluster)
     pages.latency_chart("latency.svg", "Write latency with three members: p99 (solid) and median (dashed)", curves)
     text = f"\nThree members, gRPC clients, values of {VALUE_BYTES} bytes, {KEYS:,} keys, sent to the leader:\n\n"
-    text += "![Write latency against offered load](latency.svg)\n"
+    text += f"![Write latency against offered load]({pages.PLOTS}/latency.svg)\n"
     for title, key, unit in [*LATENCIES[:3], LATENCIES[4]]:
         metrics = [(f"{title} at {rate:,} per second", f"{rate}-{key}", unit) for rate in offered]
         text += "\n" + pages.compare(metrics, results)

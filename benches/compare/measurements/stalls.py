@@ -4,6 +4,7 @@ import contextlib
 import itertools
 import json
 import signal
+import statistics
 import subprocess
 import sys
 import time
@@ -42,7 +43,8 @@ def stalls(bench: Bench) -> tuple[str, Results]:
 
 def table(results: Results) -> str:
     def cells(figures: dict[str, list[float]], role: str) -> list[str]:
-        return [pages.spread(figures[f"{role}-stall"]), pages.spread(figures[f"{role}-failed"])]
+        stall, failed = (statistics.median(figures[f"{role}-{name}"]) for name in ("stall", "failed"))
+        return [pages.number(stall, digits=2), f"{failed:.0f}"]
 
     head = ["Store and client", "Frozen follower: stall, s", "Failed writes", "Frozen leader: stall, s", "Failed writes"]
     rows = [[client, *cells(figures, "follower"), *cells(figures, "leader")] for client, figures in results.items()]
