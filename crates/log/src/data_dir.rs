@@ -293,7 +293,9 @@ impl DataDir {
                 *checks.set_aside.lock() = dirs;
             }
             identity.check_owner(disk.as_ref(), path)?;
-            let moved = disk.moved_dir();
+            // Another store may have been mounted since `check_owner`. The next check then stops the
+            // member, and the advice to put the directory back would be wrong.
+            let moved = disk.moved_dir().filter(|moved| !moved.has_other_store);
             *checks.moved_dir.lock() = moved.map(|moved| moved.path);
             checks.is_last_frame_lost.store(scrubber.is_last_frame_lost(), Relaxed);
             Ok(())
