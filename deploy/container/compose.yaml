@@ -3,7 +3,7 @@
 name: raftkv
 
 x-member: &member
-  image: raftkv:0.8.0
+  image: raftkv:0.9.0
   restart: unless-stopped
   # Holds RAFTKV_SECRET, and the credentials for S3. Compose would mount a secret file with its
   # owner and mode on the host, so the container's user could read it only if everyone could.
