@@ -9,7 +9,7 @@ use crate::harness::{Cluster, Node, command, free_port, raftkv, stdout_of};
 use crate::pages::root;
 use crate::shell::Shell;
 
-const RELEASES: [&str; 6] = ["0.3", "0.4", "0.5", "0.6", "0.7", "0.8"];
+const RELEASES: [&str; 7] = ["0.3", "0.4", "0.5", "0.6", "0.7", "0.8", "0.9"];
 
 /// The releases from 0.8 on, whose recordings also have marks and directories of `raftkv etcd`.
 const RELEASES_WITH_MARKS: &[&str] = RELEASES.split_at(5).1;

@@ -1,4 +1,4 @@
-//! Checks that members still understand and send the JSON of version 0.8.
+//! Checks that members still understand and send the JSON of version 0.9.
 
 use raftkv_channels::{ChangeFailure, ClusterChange, Conflict, LeaderPriority, Rejection};
 use raftkv_cluster::discovery::Report;
@@ -32,7 +32,7 @@ fn extends(sent: &Value, recorded: &Value) -> bool {
 
 #[test]
 fn recorded_messages_survive_a_round_trip() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/release/formats/0.8/peer-messages.txt");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/release/formats/0.9/peer-messages.txt");
     let mut mismatches = Vec::new();
     for line in std::fs::read_to_string(path).unwrap().lines() {
         let (kind, json) = line.split_once(' ').unwrap();

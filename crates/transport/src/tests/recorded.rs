@@ -1,4 +1,4 @@
-//! Compares the headers, paths and rejection codes with those that raftkv 0.8 sends. The tests in
+//! Compares the headers, paths and rejection codes with those that raftkv 0.9 sends. The tests in
 //! `frames` pin the bytes of the frames.
 
 use raftkv_cluster::discovery::Report;
@@ -60,7 +60,7 @@ fn headers_match_those_of_the_last_release() {
     ]
     .concat();
 
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/release/formats/0.8/peer-headers.txt");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/release/formats/0.9/peer-headers.txt");
     let recorded = std::fs::read_to_string(path).unwrap();
     assert!(text == recorded, "the peer protocol has changed to:\n{text}");
 }
