@@ -3,6 +3,8 @@
 use crate::harness::*;
 use crate::membership::healing::remove;
 use crate::membership::startup::{start_with_data, voters};
+use crate::requirements::require_terminal;
+use crate::undo::confirm_after;
 
 #[test]
 fn dead_voter_stays_until_an_operator_removes_it() {
@@ -56,4 +58,22 @@ fn removal_of_a_healthy_voter_needs_confirmation() {
     assert_eq!(voters(node), [1, 2, 3]);
     must_run(&["member", "remove", "3", "--yes", "--endpoints", &node.endpoint()]);
     assert_eq!(voters(node), [1, 2]);
+}
+
+/// The operator means the dead member 4, but types 3. Four voters with one down tolerate no
+/// failure, so the removal does not lower that number.
+#[test]
+fn mistyped_id_of_a_dead_voter_needs_confirmation() {
+    if !require_terminal() {
+        return;
+    }
+    let mut cluster = Cluster::start(4);
+    cluster.nodes[3].kill();
+    let node = &cluster.nodes[0];
+    node.put_with_retries("leader", "elected");
+    wait_for("the loss of member 4", || {
+        let members = block_on(node.client().verdict()).ok()?.members;
+        members.iter().all(|member| member.is_impaired == (member.id.0 == 4)).then_some(())
+    });
+    confirm_after(node, "member remove 3", || assert_eq!(voters(node), [1, 2, 3, 4]));
 }

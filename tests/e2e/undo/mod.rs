@@ -52,7 +52,7 @@ fn count(node: &Node, prefix: &str) -> u64 {
 
 /// Runs a command on a terminal, and calls `meanwhile` before it confirms. Returns the exit code,
 /// and the output after the question.
-fn confirm_after(node: &Node, line: &str, meanwhile: impl FnOnce()) -> (Option<i32>, String) {
+pub fn confirm_after(node: &Node, line: &str, meanwhile: impl FnOnce()) -> (Option<i32>, String) {
     let mut terminal = command("script");
     terminal.args(["-qec", &format!("'{}' {line}", env!("CARGO_BIN_EXE_raftkv")), "/dev/null"]);
     terminal.env("RAFTKV_ENDPOINTS", node.endpoint()).stdin(Stdio::piped()).stdout(Stdio::piped());

@@ -19,13 +19,18 @@ impl Confirmation {
         self.yes
     }
 
+    /// Whether [`Confirmation::ask`] would ask a person.
+    pub fn is_interactive(&self) -> bool {
+        !self.yes && io::stdin().is_terminal()
+    }
+
     /// Asks on the terminal whether `action` may happen, unless `--yes` is set.
     pub fn ask(&self, action: &str) -> Result<()> {
         if self.yes {
             return Ok(());
         }
         if !io::stdin().is_terminal() {
-            let why = format!("{action} requires confirmation: run it in a terminal, or add --yes");
+            let why = format!("{action} requires confirmation, but stdin is not a terminal; add --yes");
             return Err(CommandError::Usage(why));
         }
         match read_answer(action) {

@@ -50,6 +50,7 @@ pub enum MemberCommand {
     /// A member that has lost its disk does not need this: it replaces itself when it restarts.
     ///
     /// The command asks for confirmation if the cluster would tolerate fewer failures afterwards.
+    /// In a terminal, it also asks before it removes a healthy voter while another one is down.
     Remove {
         #[command(flatten)]
         member: MemberIdArg,
@@ -115,20 +116,29 @@ impl ClientCommand for CommandGroup<MemberCommand> {
     }
 }
 
-/// Asks the operator if the cluster would tolerate fewer failures without member `id`.
+/// Asks the operator if the cluster would tolerate fewer failures without member `id`, or if they
+/// have probably mistyped the ID of a voter that is down.
 async fn confirm_removal(id: MemberId, confirmation: &Confirmation, client: &Client) -> Result<()> {
     // This read needs a quorum, as the removal does. So the command fails before it asks for
     // confirmation.
     client.members().await?;
     let mut members = client.verdict().await?.members;
     let before = tolerated_failures(&members);
+    let is_healthy_voter = members.iter().any(|member| member.id == id && member.votes && !member.is_impaired);
     members.retain(|member| member.id != id);
     let after = tolerated_failures(&members);
-    if after >= before {
+    let impaired = members.iter().find(|member| member.votes && member.is_impaired);
+    if after < before {
+        let before = counted(before, "failure");
+        warn(format_args!("the cluster tolerates {before} now, but would tolerate {after} without member {id}"));
+    } else if let Some(impaired) = impaired
+        && is_healthy_voter
+        && confirmation.is_interactive()
+    {
+        warn(format_args!("member {id} is healthy, but member {} is not; see `raftkv status`", impaired.id));
+    } else {
         return Ok(());
     }
-    let before = counted(before, "failure");
-    warn(format_args!("the cluster tolerates {before} now, but would tolerate {after} without member {id}"));
     confirmation.ask("the removal")
 }
 
