@@ -123,6 +123,8 @@ fn endpoint_leaves_out_the_keys_in_its_body() {
     for body in [r#"{"exclude":[{"key":"k/typo"}]}"#, r#"{"exclude":["k/0000"]}"#, r#"["k/0000"]"#, "exclude=k/0000"] {
         assert_eq!((undo(body).status, count(node, "k/")), (400, 0), "{body}");
     }
+    let mistyped = undo(r#"{"exclude":[{"key":"k/0000"},{"key":"k/typo"}]}"#).json();
+    assert!(mistyped["detail"].as_str().unwrap().contains(r#"excluded key "k/typo""#), "{mistyped}");
     let excluded = Vec::from_iter((0..120).map(|n| json!({ "key": format!("k/{n:04}") })));
     let done = undo(&json!({ "exclude": excluded }).to_string()).json();
     assert_eq!((&done["excluded"], count(node, "k/")), (&json!({ "requested": 120 }), 30));

@@ -210,7 +210,7 @@ impl Check {
                 }
                 ensure(!later.changed.is_empty(), "is refused, although no key has changed")?;
             }
-            Err(UndoError::NoKeys | UndoError::UnusedExclusion) => return Err("does not find its keys".into()),
+            Err(UndoError::NoKeys | UndoError::UnusedExclusion(_)) => return Err("does not find its keys".into()),
             Err(_) => {}
         }
         ensure(self.is_repeat || later.undone.is_empty(), "is not applied, but has written keys")

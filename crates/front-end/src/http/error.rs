@@ -39,6 +39,9 @@ pub struct ApiError {
     pub allow: Option<Box<HeaderValue>>,
     /// Whether the client should try again in a second.
     pub retries: bool,
+    /// Whether a repeat is safe and useful after an unknown outcome. By default, it is for a read
+    /// and for a write with an `Idempotency-Key`.
+    pub is_repeatable: Option<bool>,
     /// The key's current revision.
     pub revision: Option<u64>,
     /// The log index, term and revision at which the service rejected the request, if it did.
@@ -92,6 +95,7 @@ impl ApiError {
             advice: String::new(),
             allow: None,
             retries: false,
+            is_repeatable: None,
             revision: None,
             header: None,
             closes: false,
@@ -304,14 +308,14 @@ impl ApiError {
     pub fn problem(&self, writes: bool, is_idempotent: bool) -> String {
         let status = self.status;
         let is_unknown = self.outcome == StatedOutcome::Unknown;
-        let is_safe_to_repeat = is_idempotent || !writes;
+        let is_repeatable = self.is_repeatable.unwrap_or(is_idempotent || !writes);
         let outcome = if is_unknown { "unknown" } else { "not_applied" };
         let problem = Problem {
             code: self.code.as_str().to_owned(),
             detail: self.message(),
             reason: self.states_outcome.then(|| self.text()),
             outcome: writes.then(|| outcome.to_owned()),
-            retryable: is_temporary(self.code) || (is_unknown && is_safe_to_repeat),
+            retryable: is_temporary(self.code) || (is_unknown && is_repeatable),
             status: status.as_u16(),
             title: status.canonical_reason().unwrap_or_default().to_owned(),
             r#type: "about:blank".to_owned(),

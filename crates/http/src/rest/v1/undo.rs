@@ -92,8 +92,7 @@ fn lines(mut running: RunningUndo, revision: u64) -> impl Stream<Item = Result<B
         let last = match running.result().await {
             Ok(result) => UndoLine::Result(result),
             Err(error) => {
-                let is_repeatable = !matches!(error, UndoError::Incomplete { repeat: Repeat::Impossible, .. });
-                let problem = explain(error, revision).problem(true, is_repeatable);
+                let problem = explain(error, revision).problem(true, false);
                 UndoLine::Error(serde_json::from_str(&problem).expect("it was encoded from a problem"))
             }
         };
@@ -103,7 +102,7 @@ fn lines(mut running: RunningUndo, revision: u64) -> impl Stream<Item = Result<B
 
 fn explain(error: UndoError, revision: u64) -> ApiError {
     let rejected = |code, advice: &str| ApiError::new(code, error.to_string()).not_applied().advise(advice);
-    match &error {
+    let mut explained = match &error {
         UndoError::NoKeys => rejected(ErrorCode::NotFound, "; see /v1/history"),
         UndoError::Blocked(blocked) => {
             let advice = String::from_iter(blocked.keys().map(|reason| match reason {
@@ -117,7 +116,7 @@ fn explain(error: UndoError, revision: u64) -> ApiError {
             let advice = format!("; run `raftkv undo {revision}`, which saves the revision to a file first");
             rejected(ErrorCode::HistoryTooSmall, &advice)
         }
-        UndoError::UnusedExclusion => rejected(ErrorCode::InvalidRequest, "; dry_run=true names the keys"),
+        UndoError::UnusedExclusion(_) => rejected(ErrorCode::InvalidRequest, "; dry_run=true names the keys"),
         UndoError::Conflict => rejected(ErrorCode::Conflict, "; exclude_changed=true leaves out such keys"),
         UndoError::Store(failed) if failed.error == Error::Unknown => {
             ApiError::new(ErrorCode::OutcomeUnknown, failed.error.reason())
@@ -128,7 +127,9 @@ fn explain(error: UndoError, revision: u64) -> ApiError {
         UndoError::Incomplete { repeat, .. } => ApiError::new(ErrorCode::UndoIncomplete, error.to_string())
             .with_outcome(StatedOutcome::Unknown)
             .advise(&repeat_advice(*repeat, revision)),
-    }
+    };
+    explained.is_repeatable = Some(!matches!(error, UndoError::Incomplete { repeat: Repeat::Impossible, .. }));
+    explained
 }
 
 /// Says how to finish an undo. A member that is cut off may not know of a compaction, so the advice
@@ -142,4 +143,22 @@ fn repeat_advice(repeat: Repeat, revision: u64) -> String {
         Repeat::Impossible => "A repeat cannot work, because the history no longer has the revision;",
     };
     format!(". {first} finish it from the backups with `raftkv undo {revision} --from LOCATION`")
+}
+
+#[cfg(test)]
+mod tests {
+    use raftkv_json_types::Problem;
+
+    use super::*;
+
+    #[test]
+    fn retryable_ignores_the_idempotency_key() {
+        for (repeat, is_retryable) in [(Repeat::Possible, true), (Repeat::Impossible, false)] {
+            let error = explain(UndoError::Incomplete { written: 2000, cause: Error::Unknown, repeat }, 7);
+            for has_key in [false, true] {
+                let problem: Problem = serde_json::from_str(&error.problem(true, has_key)).unwrap();
+                assert_eq!(problem.retryable, is_retryable, "{problem:?}");
+            }
+        }
+    }
 }

@@ -23,6 +23,7 @@ mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use raftkv_base::message::{escape_line, excerpt};
 use raftkv_base::{blocking, counted};
 use raftkv_json_types::{UndoProgress, UndoResult};
 use raftkv_memory_budget::FairSemaphore;
@@ -81,8 +82,11 @@ pub enum UndoError {
     HistoryTooSmall,
     #[error("another client has changed a key")]
     Conflict,
-    #[error("an excluded key is not among the selected keys that the revision has changed")]
-    UnusedExclusion,
+    #[error(
+        "the excluded key \"{}\" is not among the selected keys that the revision has changed",
+        excerpt(&escape_line(.0))
+    )]
+    UnusedExclusion(Vec<u8>),
     #[error("{}", .0.error)]
     Store(Failed),
     #[error("the undo has stopped after {}: {}", counted(*written, "key"), cause.reason())]
@@ -169,19 +173,21 @@ impl Session<'_> {
         let mut source = Source::new(self.account(), undo);
         let mut rules = Rules::new(undo.policy, self.service.value_bytes_max());
         let mut report = Report::new(self.account(), undo);
-        let mut exclusions = 0;
+        let mut unused_exclusions = BTreeSet::from_iter(undo.excluded.iter().map(Vec::as_slice));
         while !source.is_at_end() {
             let batch = source.next_batch(*self, undo).await?;
             if batch.is_empty() {
                 return Err(UndoError::NoKeys);
             }
-            exclusions += batch.iter().filter(|changed| changed.is_excluded).count();
+            for changed in &batch {
+                unused_exclusions.remove(changed.key());
+            }
             let decisions = rules.decide(&batch);
             batch.iter().zip(decisions).for_each(|(changed, decision)| report.add(changed, decision));
             report.wait_for_memory().await?;
         }
-        if exclusions < undo.excluded.len() {
-            return Err(UndoError::UnusedExclusion);
+        if let Some(key) = unused_exclusions.first() {
+            return Err(UndoError::UnusedExclusion(key.to_vec()));
         }
 
         let tally = &report.tally;
