@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::{env, fmt, fs};
 
-use raftkv_base::message::quote;
+use raftkv_base::message::quote_path;
 use raftkv_base::text::trimmed_lines;
 use raftkv_base::{hex, typed_path};
 
@@ -155,7 +155,7 @@ impl SecretSource {
     pub fn warning(&self) -> Option<String> {
         let SecretSource::File(path) = self else { return None };
         let is_public = fs::metadata(path).is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o004 != 0);
-        let (name, argument) = (path.display(), quote(path));
+        let (name, argument) = (path.display(), quote_path(path));
         is_public.then(|| format!("{name} is readable by everyone on this machine; run `chmod 600 {argument}`"))
     }
 }

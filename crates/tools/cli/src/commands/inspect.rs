@@ -56,6 +56,14 @@ pub struct Inspect {
 impl Inspect {
     pub fn run(self) -> Result<()> {
         let location = Location::parse(&self.url).map_err(CommandError::Usage)?;
+        if let Location::Path(path) = &location
+            && path.read_dir().is_ok_and(|mut files| files.next().is_none())
+        {
+            let name = path.display();
+            return Err(CommandError::Failed(format!(
+                "{name} is empty, so it has neither a member's data nor backups"
+            )));
+        }
         let findings = if let Location::Path(path) = &location
             && let store = find_store(path).map_err(CommandError::Failed)?
             && is_data_directory(&store)

@@ -30,7 +30,7 @@ Examples:
 #[command(after_help = EXAMPLES)]
 pub struct Undo {
     /// The revision, as `raftkv history` shows it
-    #[arg(value_parser = clap::value_parser!(u64).range(2..))]
+    #[arg(value_parser = revision)]
     revision: u64,
 
     /// Undo only the changes under this prefix. Without it, the user must be able to read all keys
@@ -46,6 +46,14 @@ pub struct Undo {
 
     #[command(flatten)]
     source: SourceArgs,
+}
+
+fn revision(text: &str) -> Result<u64, &'static str> {
+    match text.parse() {
+        Ok(revision @ 2..) => Ok(revision),
+        Ok(_) => Err("the first change of a store has the revision 2"),
+        Err(_) => Err("expected a revision number, as `raftkv history` shows it"),
+    }
 }
 
 impl ClientCommand for Undo {
