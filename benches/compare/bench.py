@@ -14,6 +14,8 @@ OBJECTS = 10_000
 SUSTAINED_SHARE = 0.9
 # A single client's median settles quickly, so these loads run for half the time.
 LONE_LOADS = {"get", "count", "page", "old-page", "update"}
+# The repetitions of a measurement whose runs take much longer than `--seconds`.
+LONG_PAIRS_MAX = 3
 
 
 class Bench:
@@ -24,8 +26,7 @@ class Bench:
         self.trials, self.many_keys = trials, many_keys
         self.faults, self.jobs, self.store_mb, self.rows = faults, jobs, store_mb, rows
         self.loads, self.steady_seconds = loads, steady_seconds
-        # For the measurements whose runs take much longer than `seconds`.
-        self.long_pairs = (pairs + 1) // 2
+        self.long_pairs = min(pairs, LONG_PAIRS_MAX)
         self.generator = Generator(programs["raftkv"])
         self.systems = [system for system in (Raftkv, Previous, Etcd) if programs.get(system.program)]
         self.grpc_systems = [system for system in (RaftkvGrpc, PreviousGrpc, Etcd) if programs.get(system.program)]

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import NamedTuple, Union
 
 from .. import pages
-from ..bench import KEYS, VALUE_BYTES, Bench
+from ..bench import KEYS, VALUE_BYTES, Bench, collect
 from ..go import build_go, run_go
 from ..secure import SecureEtcd, SecureRaftkv
 from ..servers import Etcd, Node, Previous, Raftkv
@@ -66,19 +66,19 @@ class SecurePrevious(SecureRaftkv):
 
 
 def steady(bench: Bench) -> tuple[str, Results]:
-    """Each load runs once on a new cluster of each system."""
+    """Each run has a new cluster."""
     results: Results = {}
     names = [name for name in LOADS if not bench.loads or name in bench.loads]
     seconds = bench.steady_seconds / INTERVALS
-    runs: dict[tuple[type[System], Load], list[Interval]] = {}
-    for name in names:
-        for system, load in systems(bench, LOADS[name]):
-            if (system, load) not in runs:
-                print(f"{name}: {system.name}", flush=True)
-                runs[system, load] = run(bench, system, load, seconds)
-            figures = steady_state(runs[system, load]) | over_time(runs[system, load])
-            for key, values in figures.items():
-                results.setdefault(system.name, {})[f"{name}-{key}"] = [round(value, 3) for value in values]
+    for pair in range(bench.long_pairs):
+        runs: dict[tuple[type[System], Load], list[Interval]] = {}
+        for name in names:
+            for system, load in systems(bench, LOADS[name]):
+                if (system, load) not in runs:
+                    print(f"pair {pair + 1}, {name}: {system.name}", flush=True)
+                    runs[system, load] = run(bench, system, load, seconds)
+                figures = steady_state(runs[system, load]) | over_time(runs[system, load])
+                collect(results, system.name, {key: round(value, 3) for key, value in figures.items()}, name)
     return "".join(section(name, results, seconds) for name in names), results
 
 
@@ -128,26 +128,30 @@ def measure(bench: Bench, cluster: System, leader: Node, load: Load, seconds: fl
     return Interval(writes, failed, rate, p99, cpu, memory / 1e6, cluster.peak_bytes() / 1e6)
 
 
-def steady_state(intervals: list[Interval]) -> dict[str, list[float]]:
+def steady_state(intervals: list[Interval]) -> dict[str, float]:
     """Returns the figures of the second half of a run. Memory and failures cover all of it."""
     late = intervals[len(intervals) // 2:]
     return {
-        "rate": [statistics.mean(interval.rate for interval in late)],
-        "p99": [max(interval.p99 for interval in late)],
-        "cpu": [sum(interval.cpu * interval.writes for interval in late) / sum(interval.writes for interval in late)],
-        "memory": [intervals[-1].peak_memory],
-        "failed": [sum(interval.failed for interval in intervals)],
+        "rate": statistics.mean(interval.rate for interval in late),
+        "p99": max(interval.p99 for interval in late),
+        "cpu": sum(interval.cpu * interval.writes for interval in late) / sum(interval.writes for interval in late),
+        "memory": intervals[-1].peak_memory,
+        "failed": sum(interval.failed for interval in intervals),
     }
 
 
-def over_time(intervals: list[Interval]) -> dict[str, list[float]]:
-    return {f"{key}-over-time": [getattr(interval, key) for interval in intervals] for _, key, _ in METRICS}
+def over_time(intervals: list[Interval]) -> dict[str, float]:
+    """Returns the figures of each interval, with the keys `METRIC-NUMBER`."""
+    numbered = enumerate(intervals, start=1)
+    return {f"{key}-{number}": getattr(interval, key) for number, interval in numbered for _, key, _ in METRICS}
 
 
 def section(name: str, results: Results, seconds: float) -> str:
-    """Returns the steady state of a load, and a table with a row for each interval."""
+    """Returns the steady state of a load, and a table with the medians of each interval."""
     columns = [("writes/s", "rate"), ("p99, ms", "p99"), ("CPU, µs", "cpu"), ("memory, MB", "memory")]
     head = ["until", *(f"{system} {title}" for title, _ in columns for system in results)]
-    series = [values[f"{name}-{key}-over-time"] for _, key in columns for values in results.values()]
-    rows = [[f"{number * seconds:.3g} s", *map(pages.number, row)] for number, row in enumerate(zip(*series), start=1)]
+    rows = []
+    for number in range(1, INTERVALS + 1):
+        cells = [values[f"{name}-{key}-{number}"] for _, key in columns for values in results.values()]
+        rows.append([f"{number * seconds:.3g} s", *(pages.number(statistics.median(runs)) for runs in cells)])
     return f"\n## {LOADS[name].title}\n\n{pages.compare(METRICS, results, name)}\n{pages.table(head, rows)}"

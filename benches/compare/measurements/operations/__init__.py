@@ -39,7 +39,7 @@ def operations(bench: Bench) -> tuple[str, Results]:
     print("CPU and wall time are per operation, and fsyncs are for all operations of a row.\n")
     for scenario in scenarios:
         begin = time.monotonic()
-        for size in scenario.sizes:
+        for size, _ in itertools.product(scenario.sizes, range(bench.long_pairs)):
             with start(bench, scenario, size) as sessions:
                 failures += measure(scenario, sessions, results)
         print(f"{report.scenario_table(results, scenario)}\n({time.monotonic() - begin:.0f} s)\n", flush=True)

@@ -1,5 +1,6 @@
 """The printed tables of `operations`, and the keys of its stored numbers."""
 
+import statistics
 from typing import NamedTuple, Optional
 
 from ... import pages
@@ -23,10 +24,10 @@ class Figures(NamedTuple):
     row: Row
 
     def of(self, system: str, metric: str) -> list[Optional[float]]:
-        """Returns the figure at each size, or None where the system has none."""
+        """Returns the median at each size, or None where the system has none."""
         keys = [f"{title(self.row.name, size, self.scenario.unit)}-{metric}" for size in self.scenario.sizes]
         values = self.results.get(system, {})
-        return [values[key][0] if key in values else None for key in keys]
+        return [statistics.median(values[key]) if key in values else None for key in keys]
 
     def ratios(self, system: str, metric: str) -> list[Optional[float]]:
         return [divide(ours, theirs) for ours, theirs in zip(self.of("raftkv", metric), self.of(system, metric))]
