@@ -221,6 +221,23 @@ fn import_deletes_only_when_asked() {
 }
 
 #[test]
+fn export_of_a_prefix_imports_with_its_permission() {
+    let cluster = Cluster::start_secured(1, &[]);
+    let root = Shell::root(&cluster);
+    root.add_user("ann", "app/");
+    let ann = root.with("RAFTKV_USER", "ann").with("RAFTKV_PASSWORD", PASSWORD);
+    ann.must_run("put app/db/host old");
+    ann.write("app.jsonl", &ann.must_run("export app/ --prefix"));
+    ann.must_run("del app/db/host");
+    ann.must_run("put app/extra new");
+    let (code, printed, why) = ann.run("import app.jsonl");
+    assert!(code == Some(1) && printed.contains("app/extra\tnot deleted"), "{printed}{why}");
+    assert_eq!(ann.must_run("get app/db/host"), "old");
+    root.must_run("del app/extra");
+    root.must_run("import app.jsonl --exclude other");
+}
+
+#[test]
 fn truncated_export_needs_a_flag_and_deletes_nothing() {
     let cluster = Cluster::start(1);
     let shell = Shell::new(&cluster);

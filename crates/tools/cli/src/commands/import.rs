@@ -88,7 +88,7 @@ impl ClientCommand for Import {
     }
 
     async fn send(mut self, client: &Client, out: &mut Printer) -> Result<()> {
-        let ranges = [Range::Prefix(self.prefix.clone().unwrap_or_default().into_bytes())];
+        let mut ranges = [Range::Prefix(self.prefix.clone().unwrap_or_default().into_bytes())];
         let (source, guarantee) = match (&self.files, &self.source) {
             (Some(directory), _) => {
                 self.differences.use_for_files();
@@ -103,6 +103,11 @@ impl ClientCommand for Import {
             }
             (None, None) => unreachable!("clap requires one of them"),
         };
+        let options = self.differences.options();
+        if self.prefix.is_none() && !self.delete {
+            // The export of one prefix needs neither a read of the whole store nor the permission for it.
+            ranges = [Range::Prefix(source.common_prefix(options.exclude.iter().map(String::as_bytes)).to_vec())];
+        }
         let reconcile = Reconcile {
             client,
             ranges: &ranges,
@@ -110,7 +115,7 @@ impl ClientCommand for Import {
             deletes: self.delete,
             guarantee,
             saved: None,
-            options: &self.differences.options(),
+            options: &options,
             observer: STDERR,
         };
         let mut report = self.differences.report(out);

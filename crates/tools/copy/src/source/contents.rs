@@ -67,6 +67,23 @@ impl Contents {
         Contents { entries, ttls: BTreeMap::new(), revision, is_etcd: false, scope, tree: TreeDetails::default() }
     }
 
+    /// Returns the longest prefix that the source's keys, its complete ranges and the `other` keys
+    /// share. It is empty for an incomplete source.
+    pub fn common_prefix<'k>(&'k self, other: impl IntoIterator<Item = &'k [u8]>) -> &'k [u8] {
+        let mut bounds = Vec::new();
+        for range in self.scope.ranges() {
+            match range {
+                Range::Key(start) | Range::Prefix(start) => bounds.push(&start[..]),
+                Range::Between { start, end } => bounds.extend([&start[..], end.as_deref().unwrap_or_default()]),
+            }
+        }
+        let mut prefix = bounds.first().copied().unwrap_or_default();
+        for key in self.entries.iter().map(|entry| &entry.key[..]).chain(bounds).chain(other) {
+            prefix = &prefix[..prefix.iter().zip(key).take_while(|(ours, theirs)| ours == theirs).count()];
+        }
+        prefix
+    }
+
     /// Fails if the source is not complete.
     pub fn reject_incomplete(self) -> Result<Self> {
         match &self.scope {
