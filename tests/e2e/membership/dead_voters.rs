@@ -75,5 +75,6 @@ fn mistyped_id_of_a_dead_voter_needs_confirmation() {
         let members = block_on(node.client().verdict()).ok()?.members;
         members.iter().all(|member| member.is_impaired == (member.id.0 == 4)).then_some(())
     });
-    confirm_after(node, "member remove 3", || assert_eq!(voters(node), [1, 2, 3, 4]));
+    let (code, printed) = confirm_after(node, "member remove 3", || assert_eq!(voters(node), [1, 2, 3, 4]));
+    assert_eq!((code, voters(node)), (Some(0), vec![1, 2, 4]), "{printed}");
 }
