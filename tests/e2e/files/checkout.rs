@@ -64,6 +64,11 @@ fn subdirectory_is_checked_unless_git_ignores_it() {
     shell.must_fail("import --files repo/config --prefix web/", 1, &["Git ignores 1 file:\n  web/.env\n"]);
     shell.must_run("import --files repo/build/site --prefix web/");
     assert_eq!(keys(&shell), "page ");
+
+    // Git would run this command, which the checkout's own configuration names.
+    git(&shell, "-C repo config core.fsmonitor >ran");
+    shell.must_fail("import --files repo --prefix all/", 1, &["Git ignores"]);
+    assert!(!shell.dir.join("repo/ran").exists());
 }
 
 /// A container can have a worktree without its repository.
@@ -79,6 +84,10 @@ fn checkout_that_git_cannot_read_needs_consent() {
     for push in [PUSH, "import --files site/config --prefix web/"] {
         shell.must_fail(push, 3, &["git cannot read the repository", "--include-ignored"]);
     }
+    fs::remove_file(shell.dir.join("site/.git")).unwrap();
+    git(&shell, "init -q site");
+    shell.write("site/.git/index", "corrupt");
+    shell.must_fail(PUSH, 3, &["git has failed", "--include-ignored"]);
     shell.must_run(&format!("{PUSH} --include-ignored"));
 }
 

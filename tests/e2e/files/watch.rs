@@ -104,6 +104,20 @@ fn full_disk_leaves_the_directory_as_it_was() {
     watcher.wait_logged("has 3 files");
 }
 
+/// No file can be renamed into another file system.
+#[test]
+fn mount_in_the_directory_stops_no_other_file() {
+    let Some(mut unshare) = require_mount_namespace() else { return };
+    let cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster);
+    push(&shell, &[("a", "1"), ("volume/b", "1")]);
+    fs::create_dir_all(shell.dir.join("config/volume")).unwrap();
+    unshare.args(["sh", "-c", "mount -t tmpfs tmpfs config/volume && exec \"$0\" \"$@\""]).arg(binary());
+    let (code, log) = run_once(&cluster, unshare, &[]);
+    assert!(code == Some(6) && log.contains("another file system"), "{log}");
+    assert_eq!(shell.read("config/a"), "1");
+}
+
 #[test]
 fn watcher_recovers_from_a_deleted_directory() {
     let cluster = Cluster::start(1);

@@ -76,3 +76,70 @@ fn suggest_files(error: CopyError, source: &OsStr) -> CopyError {
         flag_with_value("--files", directory)
     ))
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+    use std::{fs, io};
+
+    use raftkv::{Config, Server};
+    use raftkv_client::ListEntry;
+    use raftkv_store::undo::Difference;
+    use tokio::time::{Instant, interval};
+
+    use super::*;
+    use crate::observer::Observer;
+    use crate::reconcile::{Guarantee, Reconcile, ReconcileOptions, Report, Summary};
+
+    struct NoReport;
+
+    impl Report for NoReport {
+        fn writes(&mut self, _: &[Difference<'_>]) -> io::Result<()> {
+            Ok(())
+        }
+
+        fn skipped(&mut self, _: &[Difference<'_>], _: &str) -> io::Result<()> {
+            Ok(())
+        }
+
+        fn summary(&mut self, _: Summary) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    #[tokio::test]
+    async fn only_working_backups_replace_the_history() {
+        let root = tempfile::tempdir().unwrap();
+        let target = root.path().join("backups");
+        fs::create_dir(&target).unwrap();
+        let mut config = Config::temporary();
+        config.backups.backup_to = Some(target.display().to_string());
+        let server = Server::start(config).await.unwrap();
+        let client = Client::new(&server.addresses().client_url).unwrap();
+        client.put("k", "old").await.unwrap();
+        let reconcile = Reconcile {
+            client: &client,
+            ranges: &[Range::Prefix(Vec::new())],
+            source: &Contents::whole(vec![ListEntry { key: "k".into(), ..ListEntry::default() }], 0),
+            deletes: false,
+            guarantee: Guarantee::EachKey,
+            saved: None,
+            options: &ReconcileOptions::default(),
+            observer: Observer { on_message: drop, on_lines: drop, on_activity: |_| Box::new(|_| {}) },
+        };
+        let mut plan = reconcile.plan(&mut NoReport).await.unwrap().unwrap();
+        plan.reversible_to = None;
+
+        let wait_for = async |is_lost: bool| {
+            let (deadline, mut polls) = (Instant::now() + Duration::from_secs(60), interval(Duration::from_millis(20)));
+            while loses_values(&client, &plan).await.unwrap() != is_lost {
+                assert!(polls.tick().await < deadline, "the answer has not become {is_lost}");
+            }
+        };
+        wait_for(false).await;
+        fs::rename(&target, root.path().join("moved")).unwrap();
+        fs::write(&target, "no directory").unwrap();
+        client.put("other", "needs an archive file").await.unwrap();
+        wait_for(true).await;
+    }
+}

@@ -209,3 +209,6 @@ impl Mirror {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests;
