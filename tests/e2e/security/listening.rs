@@ -258,6 +258,17 @@ fn name_behind_nat_asks_for_listen_addresses() {
     node.set_flags(&[list, &format!("--listen=0.0.0.0:{}", node.port), "--listen-peer=0.0.0.0:9021"]);
     node.start();
     node.wait_ready();
+
+    // A restored member waits too, because an unreachable one would not find its old cluster.
+    let backup = cluster.root.path().join("backup");
+    must_run(&["backup", backup.to_str().unwrap(), "--endpoints", &node.endpoint()]);
+    node.wipe();
+    must_run(&["restore", backup.to_str().unwrap(), "--data-dir", node.dir.to_str().unwrap()]);
+    node.set_flags(&[list]);
+    let waiting = "waiting to start: cannot tell at which address";
+    let before = node.log().matches(waiting).count();
+    node.start();
+    node.wait_logged(waiting, before + 1);
 }
 
 #[test]

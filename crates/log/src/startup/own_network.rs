@@ -247,3 +247,6 @@ fn list<'a>(addresses: impl IntoIterator<Item = &'a IpAddr>) -> String {
     let addresses = Vec::from_iter(addresses.into_iter().map(IpAddr::to_string));
     if addresses.is_empty() { "nothing".to_owned() } else { addresses.join(" and ") }
 }
+
+#[cfg(test)]
+mod tests;
