@@ -1,6 +1,7 @@
 //! Tests what other clients and faults do to an undo, at exact points between its transactions.
 
 use std::collections::BTreeSet;
+use std::mem;
 use std::sync::Arc;
 
 use raftkv_channels::Request;
@@ -113,6 +114,26 @@ async fn change_before_the_first_write_writes_nothing() {
         assert!(matches!(stopped.await, Err(UndoError::Conflict)));
         assert_eq!(restored(&member), 0);
     }
+}
+
+/// The writer's task first runs when the test awaits its result.
+#[tokio::test(start_paused = true)]
+async fn change_just_after_the_check_writes_nothing() {
+    let (mut member, undo) = delete_keys(3);
+    let (service, caller) = (member.service.clone(), caller());
+    let running = member.serve(service.session(&caller).start_undo(undo), Member::commit).await.unwrap();
+    put(&member, 1);
+    assert!(matches!(member.serve(running.result(), Member::commit).await, Err(UndoError::Conflict)));
+    assert_eq!(restored(&member), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn rejected_first_write_is_not_retried() {
+    let (mut member, undo) = delete_keys(3);
+    let mut is_full = true;
+    let stopped = run(&mut member, undo, |_, _| !mem::take(&mut is_full)).await;
+    assert!(matches!(stopped, Err(UndoError::Store(_))));
+    assert_eq!(restored(&member), 0);
 }
 
 #[tokio::test(start_paused = true)]
