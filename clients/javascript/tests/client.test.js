@@ -5,6 +5,7 @@ const assert = require('node:assert/strict');
 const { randomBytes } = require('node:crypto');
 const { getEventListeners, once } = require('node:events');
 const { mkdtemp, rm, writeFile } = require('node:fs/promises');
+const { createServer } = require('node:http');
 const { tmpdir } = require('node:os');
 const { test } = require('node:test');
 const { setTimeout: sleep } = require('node:timers/promises');
@@ -26,6 +27,20 @@ async function waitFor(condition) {
     assert.ok(performance.now() < deadline, String(condition));
     await sleep(20);
   }
+}
+
+/** Sends a write whose attempts get these statuses and error codes, and then 200. */
+async function scriptedDelete(t, responses, beforeResponse = () => {}) {
+  const server = createServer((request, response) => {
+    if (request.url === '/readyz') return response.end();
+    beforeResponse();
+    const [status, code] = responses.shift() ?? [200, ''];
+    response.writeHead(status, { 'x-error-code': code, connection: 'close' }).end('{"deleted": 0}');
+  });
+  await once(server.listen(0, '127.0.0.1'), 'listening');
+  const kv = new Client(`127.0.0.1:${server.address().port}`);
+  t.after(() => kv.close().then(() => server.close()));
+  return kv.deletePrefix('k', { timeoutMs: 600_000 });
 }
 
 test('conditional writes have one winner', async (t) => {
@@ -102,6 +117,25 @@ test('a lost write is unknown, and a refused one is not', async (t) => {
   process.kill(member.pid, 'SIGCONT');
   await member.stop();
   await assert.rejects(new Client(member.url).put('k', 'v', { timeoutMs: 300 }), { outcome: 'not_applied' });
+});
+
+test('a rejected retry keeps an unknown outcome', async (t) => {
+  for (const [status, code, outcome] of [[504, 'outcome_unknown', 'unknown'], [502, '', 'unknown'], [503, 'unavailable', 'not_applied']]) {
+    await assert.rejects(scriptedDelete(t, [[status, code], [413, 'too_large']]), { code: 'too_large', outcome });
+  }
+  await assert.rejects(scriptedDelete(t, [[507, 'storage_full']]), { code: 'storage_full' });
+});
+
+test('a lost write is not retried after 30 seconds', async (t) => {
+  const { now } = Date;
+  const suspend = () => t.mock.method(Date, 'now', () => now() + 31_000);
+  await assert.rejects(scriptedDelete(t, [[504, 'outcome_unknown']], suspend), { outcome: 'unknown' });
+});
+
+test('a write is not retried just before its deadline', async (t) => {
+  const now = performance.now.bind(performance);
+  const stall = () => t.mock.method(performance, 'now', () => now() + 599_600);
+  await assert.rejects(scriptedDelete(t, [[503, 'unavailable']], stall), { outcome: 'not_applied' });
 });
 
 test('a lock excludes and fences', async (t) => {

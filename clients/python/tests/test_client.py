@@ -10,12 +10,14 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from datetime import timedelta
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from urllib.request import Request, urlopen
 
 import pytest
 
 import raftkv
 from raftkv import Compare, Delete, Get, Incr, Put
+from raftkv._cluster import _Call
 from raftkv._http import Http
 from raftkv._settings import Settings
 from raftkv.testing import temporary_member
@@ -50,6 +52,29 @@ def frozen(member):
         yield
     finally:
         os.kill(member.pid, signal.SIGCONT)
+
+
+def failed_delete(responses, before_response=lambda: None):
+    """Returns the error of a write whose attempts get these statuses and error codes, and then 200."""
+    responses = iter(responses)
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_DELETE(self):
+            before_response()
+            status, code = next(responses, (200, ""))
+            self.send_response(status)
+            self.send_header("X-Error-Code", code)
+            self.end_headers()
+            self.wfile.write(b'{"deleted": 0}')
+
+    with HTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, args=[0.01]).start()
+        try:
+            with raftkv.Client(f"127.0.0.1:{server.server_port}") as kv, pytest.raises(raftkv.Error) as failed:
+                kv.delete_prefix("k", timeout=600)
+        finally:
+            server.shutdown()
+    return failed.value
 
 
 def open_sockets():
@@ -136,6 +161,31 @@ def test_lost_write_is_unknown_and_refused_one_is_not(member, kv):
         with pytest.raises(raftkv.Unavailable) as refused:
             raftkv.Client(f"127.0.0.1:{unused.getsockname()[1]}").put("k", "v", timeout=0.3)
     assert (lost.value.outcome, refused.value.outcome) == ("unknown", "not_applied")
+
+
+def test_rejected_retry_keeps_an_unknown_outcome():
+    for first, outcome in [((504, "outcome_unknown"), "unknown"), ((502, ""), "unknown"), ((503, "unavailable"), "not_applied")]:
+        error = failed_delete([first, (413, "too_large")])
+        assert (error.code, error.outcome) == ("too_large", outcome)
+    assert failed_delete([(507, "storage_full")]).code == "storage_full"
+
+
+def test_lost_write_is_not_retried_after_30_seconds(monkeypatch):
+    def suspend():
+        monkeypatch.setattr(time, "time", lambda now=time.time: now() + 31)
+
+    assert failed_delete([(504, "outcome_unknown")], suspend).outcome == "unknown"
+
+
+def test_write_is_not_retried_just_before_its_deadline(monkeypatch):
+    retry = _Call._retry
+
+    def retry_and_stall(self, attempt, error):
+        retry(self, attempt, error)
+        monkeypatch.setattr(time, "monotonic", lambda now=time.monotonic: now() + 599.6)
+
+    monkeypatch.setattr(_Call, "_retry", retry_and_stall)
+    assert failed_delete([(503, "unavailable")]).outcome == "not_applied"
 
 
 def test_lock_excludes_and_fences(kv):

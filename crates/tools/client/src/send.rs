@@ -278,3 +278,6 @@ fn random_idempotency_key() -> Result<HeaderValue, Error> {
         .map_err(|error| Error::NotApplied(format!("cannot generate random numbers: {error}").into()))?;
     Ok(HeaderValue::try_from(BASE64_URL_SAFE_NO_PAD.encode(bytes)).expect("Base64 is a header value"))
 }
+
+#[cfg(test)]
+mod tests;

@@ -126,3 +126,16 @@ fn stopped(Problem { code, detail, outcome, status, .. }: Problem) -> Error {
         _ => Error::Unknown(reason),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// After `NotApplied`, `raftkv undo` would write the keys itself.
+    #[test]
+    fn incomplete_undo_has_an_unknown_outcome() {
+        let line = r#"{"code": "undo_incomplete", "detail": "", "outcome": "unknown", "retryable": true,
+                       "status": 503, "title": "", "type": ""}"#;
+        assert!(matches!(stopped(serde_json::from_str(line).unwrap()), Error::Unknown(_)));
+    }
+}
