@@ -29,6 +29,8 @@ enum Conditions {
     #[default]
     Honored,
     Unsupported,
+    /// The server fails in a way that says nothing about its support.
+    Denied,
     /// Another client has just created the object.
     LostRace,
     /// The object is written, but the client gets an error.
@@ -100,6 +102,7 @@ impl Bucket {
         match self.conditions {
             Conditions::Honored => {}
             Conditions::Unsupported => return (501, error("NotImplemented").into()),
+            Conditions::Denied => return (403, error("AccessDenied").into()),
             Conditions::LostRace => drop(self.objects.insert(key.to_owned(), b"other".into())),
             Conditions::LostResponse => {
                 self.conditions = Conditions::Honored;
@@ -263,6 +266,10 @@ fn backup_to_a_new_key_never_replaces_another() {
     let (cluster, s3) = (Cluster::start(1), S3::start());
     let shell = s3.shell(&cluster);
     let set_conditions = |conditions| s3.bucket.lock().unwrap().conditions = conditions;
+    set_conditions(Conditions::Denied);
+    assert_ne!(shell.run("backup s3://bucket/denied").0, Some(0));
+    assert!(s3.objects().is_empty());
+
     // The second size needs a multipart upload.
     for megabytes in [0, 6] {
         for nth in 0..megabytes {
