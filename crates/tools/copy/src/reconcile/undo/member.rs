@@ -67,3 +67,17 @@ fn read_outcome(revision: &Revision, outcome: Result<UndoResult, Error>) -> Resu
     }
     Ok(Some(Decisions { keys, is_atomic: result.atomic, revision: result.revision }))
 }
+
+#[cfg(test)]
+mod tests {
+    use raftkv_client::Range;
+
+    use super::*;
+
+    /// After a refusal, the command writes the keys itself. But this undo may still be running.
+    #[test]
+    fn unknown_outcome_is_no_refusal() {
+        let revision = Revision { number: 2, range: Range::Prefix(Vec::new()), keys: Vec::new(), read_until: 2 };
+        assert!(read_outcome(&revision, Err(Error::Unknown("the undo has stopped".into()))).is_err());
+    }
+}
