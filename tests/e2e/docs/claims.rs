@@ -312,6 +312,10 @@ fn tutorial_instance_stays_listed_through_an_outage() {
     }
     let (mut cluster, clock) = (Cluster::start(3), Cluster::start(1));
     let (instance, port) = start_shortener(&cluster);
+    // A registration whose response is lost fails, and is repeated with a new lease. The responses to
+    // the instance's later writes follow that response.
+    let create = || request("PUT", port, "/raft", b"https://raft.github.io").ok();
+    wait_for("a link", || create().filter(|response| matches!(response.status, 201 | 409)));
     cluster.nodes.iter_mut().for_each(Node::kill);
     wait_seconds(&clock.nodes[0], 11);
     cluster.nodes[1].start();
