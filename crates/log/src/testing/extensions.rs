@@ -54,6 +54,11 @@ impl<S: StateMachine> Handle<S> {
     pub fn with_setting(self, name: &str, value: u64) -> Self {
         let own = [(name.to_owned(), Setting::new(value))].into();
         let (_, settings) = watch::channel(SharedSettings { own, ..SharedSettings::default() });
+        self.with_settings(settings)
+    }
+
+    /// Returns a handle that sees these voters and their settings.
+    pub fn with_settings(self, settings: watch::Receiver<SharedSettings>) -> Self {
         Handle { settings, ..self }
     }
 }

@@ -3,6 +3,7 @@
 mod after_failure;
 mod erasure;
 mod loading;
+mod securing;
 
 use std::time::Duration;
 

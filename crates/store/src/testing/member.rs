@@ -11,6 +11,7 @@ use raftkv_memory_budget::Budget;
 use tokio::sync::{mpsc, watch};
 
 use crate::command::Envelope;
+use crate::settings::SharedSettings;
 use crate::state::{Results, State};
 use crate::state_machine::Store;
 use crate::{AuthOptions, Caller, EnableAuth, Leadership, Membership, Service, Session};
@@ -61,11 +62,16 @@ impl Member {
 
     /// Returns a member with an empty store and these options.
     pub fn start_with(auth: AuthOptions) -> Self {
+        Member::start_with_settings(auth, watch::channel(SharedSettings::default()).1)
+    }
+
+    /// Returns a member whose log has these shared settings.
+    pub fn start_with_settings(auth: AuthOptions, settings: watch::Receiver<SharedSettings>) -> Self {
         let applier = Applier::new(Store::from(State::bootstrapped(1)));
         let (sender, requests) = mpsc::channel(16);
         let (_, leadership) = watch::channel(Leadership::default());
-        let service =
-            Service::with_auth(MemberId(1), Handle::new(sender, leadership, applier.view(), Vec::new()), 1, auth);
+        let log = Handle::new(sender, leadership, applier.view(), Vec::new()).with_settings(settings);
+        let service = Service::with_auth(MemberId(1), log, 1, auth);
         Member { applier, service, caller: caller(), requests }
     }
 
