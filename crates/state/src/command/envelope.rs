@@ -1,13 +1,20 @@
 //! The envelope is what a member proposes to the log: commands, with their user, idempotency key
 //! and work limit.
 
+use std::fmt;
+use std::marker::PhantomData;
+
 use bytes::Bytes;
 use raftkv_cluster::{COMMAND_BYTES_MAX, Space};
-use serde::{Deserialize, Serialize};
+use serde::de::{SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize};
 use smallvec::SmallVec;
 
 use super::format::{self, FORMAT, NEWEST_FORMAT};
 use super::{Command, Identity, codec};
+
+/// The decoder reserves space for at most this many commands before it has read them.
+const RESERVED_COMMANDS_MAX: usize = 1024;
 
 /// Commands that run one after the other. Each succeeds or fails alone, at a revision of its own.
 ///
@@ -29,6 +36,7 @@ pub struct Envelope<'a> {
     /// envelopes that may be slow one at a time, so that ordinary commands never wait behind many.
     pub is_long: bool,
     /// The commands, in order.
+    #[serde(borrow, deserialize_with = "deserialize_commands")]
     pub commands: SmallVec<[Command<'a>; 1]>,
     /// The command format, which is the first byte of the encoding. The encoder raises it to the
     /// oldest format that has the commands, so the default of 0 asks for that one.
@@ -119,5 +127,29 @@ impl Command<'_> {
     /// Encodes the command in an envelope of its own, without a client. See [`Envelope::encode`].
     pub fn encode(self) -> Option<Bytes> {
         Envelope::from(self).encode()
+    }
+}
+
+/// Replaces the decoder of `SmallVec`, which reserves whatever length the input claims. A few bytes
+/// could then request terabytes.
+fn deserialize_commands<'de: 'a, 'a, D: Deserializer<'de>>(input: D) -> Result<SmallVec<[Command<'a>; 1]>, D::Error> {
+    input.deserialize_seq(CommandsVisitor(PhantomData))
+}
+
+struct CommandsVisitor<'a>(PhantomData<Command<'a>>);
+
+impl<'de: 'a, 'a> Visitor<'de> for CommandsVisitor<'a> {
+    type Value = SmallVec<[Command<'a>; 1]>;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a list of commands")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Self::Value, A::Error> {
+        let mut commands = SmallVec::with_capacity(list.size_hint().unwrap_or(0).min(RESERVED_COMMANDS_MAX));
+        while let Some(command) = list.next_element()? {
+            commands.push(command);
+        }
+        Ok(commands)
     }
 }

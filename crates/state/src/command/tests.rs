@@ -246,6 +246,13 @@ fn unknown_command_is_not_skipped() {
     }
 }
 
+#[test]
+fn huge_command_count_is_not_allocated() {
+    let bytes = [&[FORMAT, 0, 0, 0][..], &10_000_000_u64.to_le_bytes()].concat();
+    let memory = allocation_counter::measure(|| assert_eq!(Envelope::decode(&bytes), Err(DecodeError::Unknown)));
+    assert!(memory.bytes_total < 1 << 20, "{memory:?}");
+}
+
 /// The leader does not decode its own commands before it appends them.
 #[test]
 fn invalid_envelope_is_not_encoded() {
