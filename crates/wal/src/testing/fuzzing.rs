@@ -110,10 +110,11 @@ fn build_segment(u: &mut Unstructured<'_>) -> Result<()> {
     let disk = MemoryDisk::new();
     write_segment(&disk, &segment::path(&options().dir, header.id), header.encode(), &bytes);
     let found = recovery::recover(&disk, &options().dir);
+    let before = disk.fork();
     let opened = open(&disk);
     assert_eq!(found.is_ok(), opened.is_ok(), "a log that recovery accepts can be opened");
     if let Ok((wal, recovered)) = opened {
-        check_next_append(&disk, wal, &recovered);
+        check_next_append(&before, &disk, wal, &recovered);
     }
     Ok(())
 }
@@ -141,10 +142,11 @@ fn recover_with(u: &mut Unstructured<'_>) -> Result<()> {
     for _ in 0..u.int_in_range(0..=3)? {
         forged |= corrupt_segment(u, &disk)?;
     }
+    let before = disk.fork();
     if let Ok((wal, recovered)) = open(&disk) {
         let content = content(&recovered);
         assert!(forged || history.contains(&content), "recovered a log that never existed: {content:?}");
-        check_next_append(&disk, wal, &recovered);
+        check_next_append(&before, &disk, wal, &recovered);
     }
     Ok(())
 }
@@ -309,18 +311,34 @@ fn change_sealed_frame(u: &mut Unstructured<'_>, bytes: &mut [u8], salt: u64, nt
 }
 
 /// Appends an entry to a recovered log, and checks that the next start recovers all of it.
-fn check_next_append(disk: &MemoryDisk, mut wal: Wal, recovered: &Recovered) {
+/// `before` is the disk as it was before the recovery.
+fn check_next_append(before: &MemoryDisk, disk: &MemoryDisk, mut wal: Wal, recovered: &Recovered) {
     let mut expected = content(recovered);
     let base = recovered.compacted.unwrap_or(BOOTSTRAP).index;
     let Some(index) = recovered.entries.last().unwrap_or(base).checked_add(1) else { return };
     let entry = Entry { term: recovered.hard_state.term, index, data: "on".into(), ..Entry::default() };
     expected.entries.push(entry.clone());
     wal.append(&[Append { entries: vec![entry], ..Append::default() }]).expect("a recovered log accepts appends");
+    let may_fail = ends_at_corrupt_sector(&wal, before);
     drop(wal);
-    let (_, again) =
-        open(disk).unwrap_or_else(|error| panic!("a recovered log is rejected at the next start: {error}"));
+    let again = match open(disk) {
+        Ok((_, again)) => again,
+        Err(Error::Corrupt { .. }) if may_fail => return,
+        Err(error) => panic!("a recovered log is rejected at the next start: {error}"),
+    };
     assert_eq!(content(&again), expected);
     assert!(again.boot > recovered.boot || recovered.boot == u64::MAX, "boot {} after {}", again.boot, recovered.boot);
+}
+
+/// Returns whether the header of the next frame would reach into an unused sector that is corrupt
+/// on `disk`. Recovery then rejects the log, because an acknowledged frame may have been there.
+fn ends_at_corrupt_sector(wal: &Wal, disk: &MemoryDisk) -> bool {
+    let capacity = sector::capacity(wal.active.header.size_bytes);
+    let tail = capacity - wal.active.available_bytes();
+    let unused = tail.next_multiple_of(sector::DATA_BYTES as u64)..capacity.min(tail + FRAME_HEADER_BYTES as u64);
+    // The active segment may be newer than that disk.
+    let Ok(file) = disk.open(&segment::path(&options().dir, wal.active.header.id)) else { return false };
+    !unused.is_empty() && sector::find_corrupt(file.as_ref(), unused).is_ok_and(|offset| offset.is_some())
 }
 
 /// Reads any bytes as a snapshot file. Then corrupts a valid snapshot and checks that only the
