@@ -319,11 +319,12 @@ fn check_next_append(before: &MemoryDisk, disk: &MemoryDisk, mut wal: Wal, recov
     let entry = Entry { term: recovered.hard_state.term, index, data: "on".into(), ..Entry::default() };
     expected.entries.push(entry.clone());
     wal.append(&[Append { entries: vec![entry], ..Append::default() }]).expect("a recovered log accepts appends");
-    let may_fail = ends_at_corrupt_sector(&wal, before);
+    let may_fail = ends_at_corrupt_sector(&wal, before) && ends_at_corrupt_sector(&wal, disk);
+    let tail = (segment::path(&options().dir, wal.active.header.id), wal.active.tail_offset());
     drop(wal);
     let again = match open(disk) {
         Ok((_, again)) => again,
-        Err(Error::Corrupt { .. }) if may_fail => return,
+        Err(Error::Corrupt { file, offset, .. }) if may_fail && (&file, offset) == (&tail.0, tail.1) => return,
         Err(error) => panic!("a recovered log is rejected at the next start: {error}"),
     };
     assert_eq!(content(&again), expected);
