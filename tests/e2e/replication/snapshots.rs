@@ -356,8 +356,9 @@ fn start_with_long_log_needs_little_memory() {
     cluster.nodes[0].wait_ready();
     let status = cluster.nodes[0].status().unwrap();
     assert_eq!((status["revision"].as_u64(), status["snapshot"]["index"].as_u64()), (Some(161), Some(0)));
-    let peak = cluster.nodes[0].peak_memory_bytes();
+    // The resident code of a debug build is about 50 MiB, and varies with the page cache.
+    let peak = cluster.nodes[0].peak_memory_bytes() - cluster.nodes[0].code_bytes();
     // The store's history uses 32 MiB of this.
-    assert!(peak < 96 << 20, "startup used {peak} bytes");
+    assert!(peak < 64 << 20, "startup used {peak} bytes");
     assert_eq!(cluster.nodes[0].must_get("k2"), value);
 }
